@@ -132,6 +132,10 @@ pub trait LogStore: Send {
     fn frames(&self, from: u64, to: u64, max_bytes: usize) -> Result<Frames, Error>;
     /// Bytes of sealed segments that start at or after this index. No I/O.
     fn sealed_bytes_from(&self, index: u64) -> u64;
+    /// Whether an empty follower gets a snapshot however small the log is. No I/O.
+    fn prefers_snapshots(&self) -> bool {
+        false
+    }
     /// The end of the newest sealed segment, where a snapshot can end. No I/O.
     fn boundary(&self) -> Option<SnapshotMark>;
     /// Makes the commit index a snapshot boundary, regardless of later entries. No I/O.
@@ -248,6 +252,10 @@ impl LogStore for Arc<RaftLog> {
 
     fn sealed_bytes_from(&self, index: u64) -> u64 {
         self.segments().sealed_bytes_from(index)
+    }
+
+    fn prefers_snapshots(&self) -> bool {
+        RaftLog::prefers_snapshots(self)
     }
 
     fn boundary(&self) -> Option<SnapshotMark> {

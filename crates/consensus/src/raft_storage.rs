@@ -67,7 +67,7 @@ impl<S: LogStore> RaftStorage<S> {
 
     /// Whether a follower that lacks entries from `low` receives segments instead.
     pub(crate) fn needs_segment_transfer(&self, low: u64) -> bool {
-        if low < self.log.first_index() {
+        if low < self.log.first_index() || low == 1 && self.log.prefers_snapshots() {
             return true;
         }
         let lacked = self.log.sealed_bytes_from(low);

@@ -91,6 +91,7 @@ pub struct RaftLog {
     tier: Mutex<tier::Tier>,
     /// Whether a snapshot is being received.
     pub(crate) staging: AtomicBool,
+    prefers_snapshots: AtomicBool,
 }
 
 /// State shared by the writer, the flusher and checkpoints. The lock is held for at most one
@@ -226,6 +227,7 @@ impl RaftLog {
             compaction: Mutex::new(compacted::Compaction::recovered(parts.compaction)),
             tier: Mutex::default(),
             staging: AtomicBool::new(false),
+            prefers_snapshots: AtomicBool::new(false),
             state: SummarizedState::new(LogState {
                 hard: parts.hard,
                 unsynced: Unsynced {

@@ -35,6 +35,10 @@ impl Trio {
         BrokerAddresses::from_base(self.port, usize::from(id) - 1).unwrap()
     }
 
+    pub(crate) fn kafka(&self, id: u16) -> String {
+        self.addresses(id).kafka.unwrap().to_string()
+    }
+
     /// Kills a broker.
     pub(crate) fn kill(&mut self, id: u16) {
         self.brokers.remove(&id);

@@ -148,7 +148,8 @@ impl Reconciler {
                 .shards
                 .submit(replica, Work::SnapshotSendEnded { replica, node });
         }
-        reassign_led(&self.controller, &self.replicas).await;
+        let is_throttled = self.outgoing_snapshots.throttled_rate.lock().is_some();
+        reassign_led(&self.controller, &self.replicas, is_throttled).await;
         self.cleanup.run_pass(&self.controller).await;
         if !self.controller.metadata.is_controller() {
             self.missing_since.clear();

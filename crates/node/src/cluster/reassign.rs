@@ -91,7 +91,11 @@ pub(super) async fn change_members(
 }
 
 /// Advances by one step the reassignment of each partition that this broker leads.
-pub(super) async fn reassign_led(controller: &Controller, replicas: &LocalReplicas) {
+pub(super) async fn reassign_led(
+    controller: &Controller,
+    replicas: &LocalReplicas,
+    is_throttled: bool,
+) {
     let due: Vec<(Uuid, i32, Partition)> = {
         let table = controller.metadata.table();
         let partitions = table.partitions();
@@ -104,6 +108,8 @@ pub(super) async fn reassign_led(controller: &Controller, replicas: &LocalReplic
         let Some(hosted) = controller.topology.hosted(topic, number) else {
             continue;
         };
+        // Only snapshots are subject to the throttle.
+        hosted.log.set_prefers_snapshots(is_throttled);
         if !hosted.leader_state().committed_in_term {
             continue;
         }

@@ -28,6 +28,9 @@ use crate::replication::leadership::Topology;
 
 /// Size of a snapshot chunk in bytes.
 const CHUNK_BYTES: u64 = 256 << 10;
+/// At a low rate, chunks shrink down to this size, so that a request waits for about `WAIT_MAX`.
+const CHUNK_BYTES_MIN: u64 = 4 << 10;
+const WAIT_MAX: Duration = Duration::from_secs(4);
 /// Number of chunks that a follower requests concurrently.
 const CHUNKS_IN_FLIGHT: usize = 4;
 /// A snapshot transfer is abandoned if the follower sends no request for this long.
@@ -290,7 +293,7 @@ impl OutgoingSnapshots {
             send.used = Instant::now();
             Arc::clone(&send.snapshot)
         };
-        let length = u64::from(request.length).min(CHUNK_BYTES);
+        let length = u64::from(request.length).min(self.chunk_bytes());
         self.throttle(length).await;
         let read = tokio::task::spawn_blocking(move || {
             snapshot.read(segment as usize, request.position, length as usize)
@@ -338,9 +341,20 @@ impl OutgoingSnapshots {
         Ok(snapshot)
     }
 
+    fn rate(&self) -> u64 {
+        self.throttled_rate.lock().unwrap_or(self.bytes_per_second)
+    }
+
+    /// The most that one response may contain. The follower requests the rest again.
+    fn chunk_bytes(&self) -> u64 {
+        let waiting = self.in_progress.lock().len().max(1) * CHUNKS_IN_FLIGHT;
+        let share = self.rate().saturating_mul(WAIT_MAX.as_secs()) / waiting as u64;
+        share.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES)
+    }
+
     /// Waits until the rate limit allows sending `bytes`.
     pub(crate) async fn throttle(&self, bytes: u64) {
-        let rate = self.throttled_rate.lock().unwrap_or(self.bytes_per_second);
+        let rate = self.rate();
         let at = {
             let mut next = self.next.lock();
             let now = Instant::now();

@@ -93,6 +93,16 @@ impl Pins {
 }
 
 impl RaftLog {
+    /// Whether an empty replica gets a snapshot however small this log is.
+    pub fn prefers_snapshots(&self) -> bool {
+        self.prefers_snapshots.load(Ordering::Relaxed)
+    }
+
+    /// Sets [`RaftLog::prefers_snapshots`], which is not stored.
+    pub fn set_prefers_snapshots(&self, prefers: bool) {
+        self.prefers_snapshots.store(prefers, Ordering::Relaxed);
+    }
+
     /// The latest entry at which a snapshot can end, if any. Performs no I/O. Older boundaries are
     /// unknown after a restart; [`RaftLog::close_active`] creates a new one.
     pub fn boundary(&self) -> Option<Boundary> {
