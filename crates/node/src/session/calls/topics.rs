@@ -376,7 +376,9 @@ fn partition_states(replicas: &LocalReplicas, handle: &TopicHandle) -> Vec<Parti
 
 fn config_entries(metadata: &Frontend, topic: &Topic) -> Vec<ConfigEntry> {
     let is_listed = |key: &&Key| key.shows_default() || topic.config.contains_key(key.name);
-    let counts = (topic.partitions.iter()).map(|partition| partition.target().len());
+    // During a move, writes need a majority of the old replicas, and later of the new ones.
+    let counts = (topic.partitions.iter())
+        .map(|partition| partition.target().len().max(partition.replicas.len()));
     let replicas = counts.max().unwrap_or(1);
     let entries = KEYS.iter().filter(is_listed).map(|key| {
         let default_value = key.reported(&key.default_value(&metadata.bounds.defaults), replicas);
