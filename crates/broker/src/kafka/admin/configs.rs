@@ -389,6 +389,18 @@ pub(in crate::kafka) async fn list(
     Ok(response)
 }
 
+/// Reads a value as Kafka does: without spaces around it or its items, and with any negative
+/// `retention.bytes` as unlimited.
+pub(super) fn normalized(key: &str, value: &str) -> String {
+    match key {
+        "retention.bytes" if value.trim().parse().is_ok_and(|bytes: i64| bytes < 0) => {
+            "-1".to_owned()
+        }
+        "cleanup.policy" => Vec::from_iter(value.split(',').map(str::trim)).join(","),
+        _ => value.trim().to_owned(),
+    }
+}
+
 /// Adds values to or removes them from a comma-separated list.
 fn edit_list(now: &str, named: &str, adds: bool) -> String {
     let named: Vec<&str> = named.split(',').map(str::trim).collect();
@@ -449,8 +461,8 @@ pub(in crate::kafka) async fn alter(
     let mut response = alter_configs::Response::default();
     for resource in request.resources {
         let set = resource.configs.into_iter().map(|entry| ConfigChange {
+            value: (entry.value).map(|value| normalized(&entry.name, &value)),
             key: entry.name,
-            value: entry.value,
         });
         let mut changes: Vec<ConfigChange> = set.collect();
         let named: BTreeSet<String> = changes.iter().map(|entry| entry.key.clone()).collect();
@@ -505,8 +517,8 @@ pub(in crate::kafka) async fn alter_incrementally(
             }
             match entry.config_operation {
                 SET if entry.value.is_some() => changes.push(ConfigChange {
+                    value: (entry.value).map(|value| normalized(&entry.name, &value)),
                     key: entry.name,
-                    value: entry.value,
                 }),
                 DELETE => changes.push(ConfigChange {
                     key: entry.name,

@@ -125,7 +125,10 @@ async fn create_one(
     let assignments = requested_assignments(&topic)?;
     let config = topic.configs.into_iter();
     let config = config.map(|entry| match entry.value {
-        Some(value) => Ok((entry.name, value)),
+        Some(value) => {
+            let value = super::configs::normalized(&entry.name, &value);
+            Ok((entry.name, value))
+        }
         None => {
             let cause = format!("`{}` cannot be set to null", entry.name);
             Err(ApiError::new(Reason::InvalidConfig, cause))

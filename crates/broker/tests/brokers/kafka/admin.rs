@@ -144,7 +144,17 @@ async fn configurations_are_shown_and_changed_as_tools_expect() {
             Code::None,
             "compact",
         ),
+        (
+            change(2, "t", policy, 0, Some(" compact , delete ")),
+            Code::None,
+            "compact,delete",
+        ),
         (change(2, "t", policy, 1, None), Code::None, "delete"),
+        (
+            change(2, "t", "retention.bytes", 0, Some("-2")),
+            Code::None,
+            "delete",
+        ),
         (
             change(2, "t", "retention.ms", 2, Some("1")),
             Code::InvalidConfig,
