@@ -62,7 +62,7 @@ def open_transaction(case: Case) -> None:
 def stalled_member(case: Case) -> None:
     case.produce(50)
     case.start(pause=3600)
-    case.expect("stalled_member", "sends heartbeats but", "but not committed")
+    case.expect("stalled_member", "Its last heartbeat was", "but not committed")
     if case.client == "grpc":
         case.done.set()
         case.processes[0].kill()

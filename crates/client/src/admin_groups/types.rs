@@ -175,7 +175,8 @@ pub struct GroupMember {
     pub assigned: Vec<TopicPartition>,
     /// The target assignment.
     pub target: Vec<TopicPartition>,
-    /// Whether the member is connected to the coordinator.
+    /// Whether the member is connected to the coordinator. A member of Kafka's classic protocol
+    /// counts as connected until its session expires.
     pub connected: bool,
     /// How long the member may go without a heartbeat.
     pub session_timeout: Duration,

@@ -128,8 +128,9 @@ impl Evidence {
         match partition.owner {
             // Clients that assign partitions themselves commit without being members.
             None if is_moving && partition.stalled_for() < stable_for => Cause::SlowConsumers,
-            _ if self.members.is_empty() => Cause::NoMembers,
             Some(owner) if busy.contains(&owner) => Cause::SlowConsumers,
+            _ if self.awaits_members(partition).is_some() => Cause::Unknown,
+            _ if self.members.is_empty() => Cause::NoMembers,
             _ if self.advances(partition) || stable_for < self.max_delay => Cause::Unknown,
             _ if self.phase != GroupPhase::Stable => Cause::Rebalances,
             _ if partition.has_pending_offset => Cause::PendingOffsets,

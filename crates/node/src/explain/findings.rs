@@ -242,17 +242,17 @@ impl Evidence {
             member.address,
             span(millis(member.session_ms))
         ));
-        let state = match is_silent {
-            true => "has stopped sending heartbeats and",
-            false => "sends heartbeats but",
+        let (names, stalled_for) = (labels(partitions), span(first.stalled_for()));
+        let (client, silent_for) = (&member.client_id, span(millis(member.silent_ms)));
+        let summary = match is_silent {
+            true => format!(
+                "Client {client:?} has stopped sending heartbeats and has committed no progress on {names} for {stalled_for}."
+            ),
+            false => format!(
+                "Client {client:?} has committed no progress on {names} for {stalled_for}. Its last heartbeat was {silent_for} ago."
+            ),
         };
-        let summary = format!(
-            "Client {:?} {state} has committed no progress on {} for {}.",
-            member.client_id,
-            labels(partitions),
-            span(first.stalled_for())
-        );
-        let advice = "Check whether the application is blocked or paused. If it commits less often by design, raise --max-delay.";
+        let advice = "Check whether the application has exited, is blocked or is paused. If it commits less often by design, raise --max-delay.";
         finding(
             "stalled_member",
             summary,
@@ -519,6 +519,15 @@ impl Evidence {
             }
         }
         if let Some(unexplained) = causes.get(&Cause::Unknown) {
+            let mut changes = unexplained
+                .iter()
+                .filter_map(|partition| self.awaits_members(partition));
+            notes.extend(changes.next().map(|ago| {
+                format!(
+                    "The coordinator changed {} ago. Clients may still be waiting for the previous one; see `timberline cluster health`.",
+                    span(ago)
+                )
+            }));
             notes.extend(lines(unexplained, |partition| match partition.owner {
                 Some(owner) if partition.error.is_none() && !self.advances(partition) => {
                     let guess = match partition.was_fetched() {

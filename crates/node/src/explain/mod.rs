@@ -30,6 +30,9 @@ const TRANSACTION_AGE_MIN: Duration = Duration::from_secs(2);
 const EVENT_WINDOW: Duration = Duration::from_secs(1800);
 /// A series of disruptions is over after this pause, or after twice its average interval.
 const QUIET_PERIOD_MIN: Duration = Duration::from_secs(60);
+/// Clients can wait for a hung coordinator for their request timeout, 60 s in librdkafka, and then
+/// have to rejoin.
+const COORDINATOR_SEARCH_MAX: Duration = Duration::from_secs(120);
 /// The number of disruptions that count as repeated rebalances, and as a crash loop.
 const REBALANCES_MIN: usize = 3;
 const RESTARTS_MIN: usize = 2;
@@ -48,6 +51,8 @@ pub(crate) struct Evidence {
     pub(crate) commit_interval: Option<Duration>,
     /// The time since a commit last lowered an offset.
     pub(crate) rewound_ago: Option<Duration>,
+    /// The time since the group's members were left to find a new coordinator.
+    pub(crate) inherited_ago: Option<Duration>,
     pub(crate) phase: GroupPhase,
     pub(crate) members: Vec<MemberView>,
     pub(crate) partitions: Vec<PartitionEvidence>,
@@ -69,6 +74,7 @@ impl Evidence {
             max_delay,
             commit_interval: None,
             rewound_ago: None,
+            inherited_ago: None,
             phase: GroupPhase::Empty,
             members: Vec::new(),
             partitions: Vec::new(),
@@ -198,6 +204,18 @@ impl Evidence {
         self.failed_commit.as_ref().is_some_and(|(at, failed)| {
             let ago = self.now.saturating_duration_since(*at);
             !failed.is_of_rebalance && ago <= partition.stalled_for()
+        })
+    }
+
+    /// The time since the coordinator changed, if the members may still be waiting for the old one.
+    fn awaits_members(&self, partition: &PartitionEvidence) -> Option<Duration> {
+        // Offsets are first sampled a moment after the change.
+        const SLACK: Duration = Duration::from_secs(5);
+        let has_left = self.members.is_empty()
+            && (self.events.last()).is_some_and(|event| event.membership.change == Change::Left);
+        self.inherited_ago.filter(|ago| {
+            let has_advanced = (partition.unchanged_for).is_some_and(|time| time + SLACK < *ago);
+            *ago < COORDINATOR_SEARCH_MAX && !has_advanced && !has_left
         })
     }
 

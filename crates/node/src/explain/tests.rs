@@ -474,6 +474,23 @@ fn a_transaction_blocks_only_committed_readers_that_have_reached_it() {
 }
 
 #[test]
+fn nobody_is_blamed_just_after_the_coordinator_has_changed() {
+    for has_members in [true, false] {
+        let mut evidence = group(60);
+        if !has_members {
+            evidence.members.clear();
+            evidence.partitions[0].owner = None;
+        }
+        evidence.inherited_ago = Some(seconds(200));
+        assert_eq!(diagnose(&evidence).status, "problem");
+        evidence.inherited_ago = Some(seconds(30));
+        let explanation = diagnose(&evidence);
+        assert_eq!(explanation.status, "unknown");
+        assert!(explanation.notes[0].starts_with("The coordinator changed 30 s ago"));
+    }
+}
+
+#[test]
 fn the_time_to_catch_up_follows_from_both_rates() {
     for (write_rate, expected) in [(0.0, Some(10_000)), (8.0, Some(50_000)), (10.0, None)] {
         let mut evidence = group(60);

@@ -312,6 +312,8 @@ pub struct Description {
     pub offsets: Vec<(Tp, Committed)>,
     /// When a commit last lowered an offset, in ms since the Unix epoch.
     pub rewound_ms: Option<i64>,
+    /// How long ago this coordinator took the group over, if it had members then.
+    pub inherited_ago_ms: Option<u64>,
 }
 
 /// The metrics of one group.

@@ -83,6 +83,7 @@ impl Groups {
             summary: summary(group),
             epoch: group.epoch,
             rewound_ms: group.rewound_ms,
+            inherited_ago_ms: group.inherited_ms.map(|at| now_ms.saturating_sub(at)),
             members: members.chain(classic).collect(),
             offsets: offsets
                 .map(|(tp, committed)| (tp, committed.clone()))

@@ -185,6 +185,8 @@ pub(super) struct Group {
     pub(super) rebalances: u64,
     /// When a commit last lowered an offset, in ms since the Unix epoch. Not persisted.
     pub(super) rewound_ms: Option<i64>,
+    /// When this coordinator took the group over, if it had members then.
+    pub(super) inherited_ms: Option<u64>,
     /// The group has been persisted.
     pub(super) is_written: bool,
     /// Whether the index lists the group as using server-side assignment.
@@ -218,6 +220,7 @@ impl Group {
             retarget_after_ms: 0,
             rebalances: 0,
             rewound_ms: None,
+            inherited_ms: None,
             is_written: false,
             is_indexed: false,
             is_idle: false,

@@ -160,7 +160,10 @@ impl Replay {
         groups.topics = topics;
         let ids: Vec<Arc<str>> = groups.groups.keys().cloned().collect();
         for id in ids {
-            let _ = groups.with(now, &id, Group::activate);
+            let _ = groups.with(now, &id, |group, context| {
+                group.inherited_ms = (group.member_count() > 0).then_some(now.mono_ms);
+                group.activate(context)
+            });
         }
         groups.process_due(now);
         groups

@@ -163,6 +163,7 @@ pub(super) async fn explain_group(
         .filter_map(|partition| partition.progress);
     evidence.commit_interval = progress.filter_map(|at| at.commit_interval()).min();
     evidence.phase = description.summary.state;
+    evidence.inherited_ago = description.inherited_ago_ms.map(Duration::from_millis);
     evidence.rewound_ago =
         (description.rewound_ms).map(|at_ms| explain::millis(session.node.clock.now_ms() - at_ms));
     evidence.members = description.members;
