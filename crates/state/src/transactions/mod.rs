@@ -592,7 +592,7 @@ impl Transactions {
 
     fn sweep_interval_ms(&self) -> u64 {
         let retention_ms = self.settings.expire_after_ms.unsigned_abs();
-        retention_ms.clamp(WAIT_MS, SWEEP_INTERVAL_MS)
+        (retention_ms / 10).clamp(WAIT_MS, SWEEP_INTERVAL_MS)
     }
 
     fn sweep(&mut self, now: Now) {
