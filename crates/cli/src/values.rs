@@ -165,8 +165,9 @@ fn parse_time(text: &str, now: SystemTime) -> Result<i64, String> {
 }
 
 /// Ten digits are seconds, as `date +%s` prints them. As milliseconds they would mean 1970.
+pub(crate) const SECONDS: std::ops::Range<i64> = 1_000_000_000..10_000_000_000;
+
 fn parse_unix(text: &str) -> Option<i64> {
-    const SECONDS: std::ops::Range<i64> = 1_000_000_000..10_000_000_000;
     // Later times are microseconds or nanoseconds.
     const YEAR_10000_MS: i64 = 253_402_300_800_000;
     let ms = match (text.strip_suffix("ms"), text.strip_suffix('s')) {

@@ -18,7 +18,7 @@ use super::{InputFormat, ProduceArgs};
 use crate::failure::Failure;
 use crate::json::RecordJson;
 use crate::produce::records::{bad_line, with_resume_hint};
-use crate::values::{Separator, count};
+use crate::values::{SECONDS, Separator, count};
 
 /// How long to wait for in-flight records after a signal.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -363,7 +363,7 @@ impl Feeder<'_> {
         mut lines: Lines<Box<dyn Read + Send>>,
         template: &Template,
     ) -> Result<(), Failure> {
-        let mut records = Records::default();
+        let (mut records, mut has_warned) = (Records::default(), false);
         while let Some(line) = lines.next_line(|| self.sink.submit())? {
             if self.feeding.should_stop() {
                 return Ok(());
@@ -371,6 +371,14 @@ impl Feeder<'_> {
             records.push(line, lines.number());
             while let Some(found) = records.next()? {
                 let record = self.record(found.json, template, found.line)?;
+                let is_seconds = (record.timestamp_ms).is_some_and(|at| SECONDS.contains(&at));
+                if is_seconds && !std::mem::replace(&mut has_warned, true) {
+                    let _ = writeln!(
+                        io::stderr(),
+                        "warning: line {}: timestamp_ms is in 1970; if it is in seconds, multiply it by 1000",
+                        found.line
+                    );
+                }
                 self.send_line(record, found.line, found.done)?;
             }
         }

@@ -461,3 +461,13 @@ fn a_transaction_whose_input_ends_early_is_aborted() {
     let committed = ["consume", "t", "--until-end", "--committed"];
     assert_eq!(broker.run(&committed).ok().out, "1\n2\n");
 }
+
+#[test]
+fn a_timestamp_in_seconds_is_a_warning() {
+    let broker = Broker::start();
+    broker.run(&["topic", "create", "t"]).ok();
+    let input = "{\"value\":\"x\",\"timestamp_ms\":1798000000}\n".repeat(2);
+    let produced = broker.run_with(&["produce", "t", "--format", "json"], input);
+    assert_eq!((produced.code, &*produced.out), (0, "2\n"));
+    assert_eq!(produced.err.matches("is in 1970").count(), 1);
+}
