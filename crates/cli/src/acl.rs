@@ -6,7 +6,7 @@ use timberline_client::{Acl, AclOperation, AclResource};
 
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, print};
+use crate::output::{columns, print, printable};
 
 /// Manage ACLs. When `access.mode` is `enforce`, operations are denied unless an ACL allows them.
 #[derive(Debug, Args)]
@@ -260,16 +260,16 @@ async fn explain(args: &ExplainArgs) -> Result<(), Failure> {
         "refused"
     };
     print(args.common.output, &output, || {
-        format!("{word}: {}\n", decision.why)
+        format!("{word}: {}\n", printable(&decision.why))
     })?;
     match decision.allowed {
         true => Ok(()),
-        false => Err(Failure::unhealthy(format!(
+        false => Err(Failure::unhealthy(printable(&format!(
             "{} may not {} {}",
             args.name,
             args.operation.as_str(),
             args.resource
-        ))),
+        )))),
     }
 }
 
