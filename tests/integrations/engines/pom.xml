@@ -11,6 +11,7 @@
     <flink.kafka.version>5.0.0-2.2</flink.kafka.version>
     <hadoop.version>3.5.0</hadoop.version>
     <hibernate.version>7.2.19.Final</hibernate.version>
+    <iceberg.version>1.12.0</iceberg.version>
     <junit.version>1.11.4</junit.version>
     <kafka.version>4.3.1</kafka.version>
     <slf4j.version>1.7.36</slf4j.version>
@@ -268,6 +269,41 @@
           <groupId>org.hibernate.orm</groupId>
           <artifactId>hibernate-agroal</artifactId>
           <version>${hibernate.version}</version>
+        </dependency>
+      </dependencies>
+    </profile>
+    <profile>
+      <id>iceberg</id>
+      <dependencies>
+        <dependency>
+          <groupId>org.apache.iceberg</groupId>
+          <artifactId>iceberg-kafka-connect</artifactId>
+          <version>${iceberg.version}</version>
+        </dependency>
+        <dependency>
+          <groupId>org.apache.iceberg</groupId>
+          <artifactId>iceberg-parquet</artifactId>
+          <version>${iceberg.version}</version>
+        </dependency>
+        <dependency>
+          <groupId>org.apache.iceberg</groupId>
+          <artifactId>iceberg-orc</artifactId>
+          <version>${iceberg.version}</version>
+        </dependency>
+        <dependency>
+          <groupId>org.apache.hadoop</groupId>
+          <artifactId>hadoop-client-api</artifactId>
+          <version>${hadoop.version}</version>
+        </dependency>
+        <dependency>
+          <groupId>org.apache.hadoop</groupId>
+          <artifactId>hadoop-client-runtime</artifactId>
+          <version>${hadoop.version}</version>
+        </dependency>
+        <dependency>
+          <groupId>org.xerial</groupId>
+          <artifactId>sqlite-jdbc</artifactId>
+          <version>3.50.3.0</version>
         </dependency>
       </dependencies>
     </profile>

@@ -5,15 +5,33 @@
 declare -rA DATABASES=([source]=$((BASE + 4)) [sink]=$((BASE + 5)))
 readonly EARLY=1000             # numbers that are there before Debezium, which has them from its snapshot
 EXACTLY_ONCE=enabled
+FLUSH_MS=1000
 
 needs() {
     command -v curl >/dev/null || missing "no curl"
     need_jars integrations/engines connect
     [ "$1" != files ] || return 0
+    [ "$1" != iceberg ] || { need_jars integrations/engines iceberg && need_pyiceberg && return; }
     POSTGRES=$({ command -v initdb || compgen -G '/usr/lib/postgresql/*/bin/initdb' | sort -V; } | tail -n 1) || missing "no server of PostgreSQL"
     POSTGRES=$(dirname "$(realpath "$POSTGRES")")
     need_jars integrations/engines debezium-postgres
     need_jars integrations/engines debezium-jdbc
+}
+
+need_pyiceberg() {
+    local wanted='pyiceberg[pyarrow,sql-sqlite]==0.10.0' home=$HOMES/pyiceberg output
+    ! grep -qsxF "$wanted" "$home/installed" || return 0
+    output=$(python3 -m venv "$home" 2>&1 && "$home/bin/pip" install -q --disable-pip-version-check --only-binary :all: "$wanted" 2>&1) ||
+        missing "no PyIceberg: $(tail -n 1 <<<"$output")"
+    echo "$wanted" >"$home/installed"
+}
+# The numbers in the Iceberg table, once it exists.
+table() {
+    "$HOMES/pyiceberg/bin/python" -c 'import sys
+from pyiceberg.catalog.sql import SqlCatalog
+rows = SqlCatalog("iceberg", uri=f"sqlite:///{sys.argv[1]}", init_catalog_tables="false").load_table("lake.numbers").scan().to_arrow()
+for number in rows["number"].to_pylist():
+    print(number)' "$WORK/tmp/catalog.db" 2>>"$WORK/pyiceberg.log" || true
 }
 
 start_database() { # NAME
@@ -58,7 +76,7 @@ consumer.session.timeout.ms=10000
 scheduled.rebalance.max.delay.ms=0
 key.converter=org.apache.kafka.connect.json.JsonConverter
 value.converter=org.apache.kafka.connect.json.JsonConverter
-offset.flush.interval.ms=1000
+offset.flush.interval.ms=$FLUSH_MS
 config.storage.topic=$NAME-configs
 offset.storage.topic=$NAME-offsets
 status.storage.topic=$NAME-status
@@ -105,7 +123,11 @@ begin() {
 }
 
 reached() {
-    if [ "$PART" = files ]; then highest 1 <"$WORK/tmp/out"; else sql sink "SELECT coalesce(max(number), 0) FROM numbers"; fi
+    case $PART in
+        files) highest 1 <"$WORK/tmp/out" ;;
+        iceberg) table | highest 1 ;;
+        *) sql sink "SELECT coalesce(max(number), 0) FROM numbers" ;;
+    esac
 }
 check() {
     end_writing

@@ -55,3 +55,28 @@ part_files() {
     echo "    $(($(wc -l <"$WORK/tmp/out") - $(written))) of them came again"
 }
 append() { seq "$1" "$2" >>"$WORK/tmp/in"; }
+
+# JSON records go into an Iceberg table, which PyIceberg reads. The sink coordinates its commits through transactions on a control topic.
+part_iceberg() {
+    export EXACTLY_ONCE=disabled FLUSH_MS=500
+    mkdir "$WORK/tmp/plugins"
+    ln -s "$HOMES/iceberg" "$WORK/tmp/plugins"
+    topics numbers
+    "$TIMBERLINE" topic create control-iceberg --partitions 1 >/dev/null
+    start worker-1
+    start_writing write_json
+    connector sink connector.class=org.apache.iceberg.connect.IcebergSinkConnector "topics=$NAME-numbers" tasks.max=2 \
+        key.converter=org.apache.kafka.connect.storage.StringConverter \
+        value.{converter=org.apache.kafka.connect.json.JsonConverter,converter.schemas.enable=false} \
+        iceberg.{tables=lake.numbers,tables.auto-create-enabled=true,control.commit.{interval,timeout}-ms=5000} \
+        iceberg.catalog.{catalog-impl=org.apache.iceberg.jdbc.JdbcCatalog,jdbc.schema-version=V1} \
+        iceberg.catalog.{"uri=jdbc:sqlite:$WORK/tmp/catalog.db?busy_timeout=30000","warehouse=file://$WORK/tmp/warehouse"} \
+        iceberg.kafka.session.timeout.ms=10000
+    goes_on "it runs"
+    fault killed "$(leader control-iceberg)"
+    goes_on "it goes on, the leader of the control topic was killed"
+    without_broker "$(coordinator "connect-$NAME-sink")" "the worker too" kill_and_start worker-1
+    end_writing
+    exact "the table has each number once" numbers table
+}
+write_json() { seq -f '{"number":%.0f}' "$1" "$2" | "$TIMBERLINE" produce "$NAME-numbers" --timeout 1h --request-timeout 1h; }
