@@ -10,9 +10,9 @@ def main(results: Path, known: Path) -> int:
     patterns = [line for line in known.read_text().splitlines() if line and not line.startswith("#")]
     counts: Counter[str] = Counter()
     for line in results.read_text().splitlines():
-        outcome, test, *_ = line.split("\t")
+        outcome, test, *_, cause = line.split("\t")
         name = test.rsplit(".", 1)[-1]
-        if outcome == "FAIL" and not any(re.fullmatch(pattern, name) for pattern in patterns):
+        if outcome == "FAIL" and not any(re.fullmatch(f"(?:{pattern})(?: .*)?", f"{name} {cause}") for pattern in patterns):
             print(f"UNEXPLAINED: {line}")
             outcome = "unexplained"
         counts[outcome] += 1

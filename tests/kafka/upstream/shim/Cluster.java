@@ -17,6 +17,8 @@ import org.apache.kafka.clients.admin.AlterConfigOp;
 import org.apache.kafka.clients.admin.ConfigEntry;
 import org.apache.kafka.common.config.ConfigResource;
 import org.apache.kafka.common.message.MetadataResponseData;
+import org.apache.kafka.common.requests.AbstractRequest;
+import org.apache.kafka.common.requests.AbstractResponse;
 import org.apache.kafka.common.requests.MetadataRequest;
 import org.apache.kafka.common.requests.MetadataResponse;
 import org.apache.kafka.server.IntegrationTestUtils;
@@ -39,20 +41,24 @@ public final class Cluster {
     /** Timberline has these only per queue, so they are set on the group IDs that the tests use. */
     private static final List<String> QUEUE_DEFAULTS =
         List.of("share.record.lock.duration.ms", "share.delivery.count.limit", "share.partition.max.record.locks");
+    /** Plug-ins that Timberline has built in. Tests of share groups run with each of Kafka's two stores for their state. */
+    private static final Set<String> BUILT_IN = Set.of("authorizer.class.name", "group.share.persister.class.name");
 
     public final int size;
+    private final boolean isSecured;
     final Map<String, String> settings;
     private final Set<Integer> running = ConcurrentHashMap.newKeySet();
     private Process process;
     private JsonNode ready;
 
-    public Cluster(int brokers, Map<String, String> settings) {
+    public Cluster(int brokers, Map<String, String> settings, boolean isSecured) {
         require(brokers <= 3, "more than three brokers");
         require(!settings.containsKey("group.share.max.size"), "a limit on the members of a share group");
-        // Tests of share groups run with each of Kafka's two stores for their state. Timberline has one.
-        settings.forEach((key, value) -> require(value.isEmpty() || key.equals("group.share.persister.class.name") || !key.matches(".*(class|class\\.name|reporters)"), "a plug-in: " + key));
+        require(isSecured || !settings.containsKey("authorizer.class.name"), "ACLs without TLS");
+        settings.forEach((key, value) -> require(value.isEmpty() || BUILT_IN.contains(key) || !key.matches(".*(class|class\\.name|reporters)"), "a plug-in: " + key));
         this.size = brokers == 1 ? 1 : 3;
         this.settings = settings;
+        this.isSecured = isSecured;
     }
 
     /** An Error, so that the tests' retry loops do not swallow it. The runner reports it as "needs". */
@@ -65,12 +71,15 @@ public final class Cluster {
     public synchronized void start() {
         if (process != null) return;
         var command = new ArrayList<>(List.of(System.getenv("TIMBERLINE"), "server", "--ephemeral", "--brokers", "" + size));
-        var flags = new java.util.TreeMap<>(Map.of("kafka.partitions", "1"));
+        // Some tests connect long before their first request. Kafka allows them ten minutes.
+        var flags = new java.util.TreeMap<>(Map.of("kafka.partitions", "1", "listen.handshake_timeout", "10m"));
+        if (isSecured) flags.putAll(Security.flags(settings));
         FLAGS.forEach((key, flag) -> {
             if (settings.containsKey(key)) flags.put(flag.split("=")[0], flag.split("=")[1].formatted(settings.get(key)));
         });
         // The heartbeat interval is a quarter of the session timeout. Shorter sessions would expire on a busy machine.
-        if ("5000".equals(settings.get("group.consumer.heartbeat.interval.ms"))) flags.put("groups.session_timeout", "20s");
+        boolean comparesInterval = "5000".equals(settings.get("group.consumer.heartbeat.interval.ms")) || settings.containsKey("group.consumer.migration.policy");
+        if (comparesInterval) flags.put("groups.session_timeout", "20s");
         flags.forEach((key, value) -> command.addAll(List.of("--set", key + "=" + value)));
         try {
             process = new ProcessBuilder(command).redirectError(ProcessBuilder.Redirect.appendTo(new File("timberline.log"))).start();
@@ -78,6 +87,7 @@ public final class Cluster {
             if (line == null) throw new IOException("did not start: " + command);
             ready = new ObjectMapper().readTree(line);
             IntStream.range(0, size).forEach(running::add);
+            if (flags.containsKey("access.mode")) Security.createFirstUser(ready.get("grpc").asText());
             setQueueDefaults();
         } catch (Exception e) {
             close();
@@ -121,10 +131,16 @@ public final class Cluster {
         }
     }
 
+    /** Sends a request to one broker. */
+    <T extends AbstractResponse> T ask(int id, AbstractRequest request) throws IOException {
+        try (var socket = isSecured ? Security.connect(port(id)) : IntegrationTestUtils.connect(port(id))) {
+            return IntegrationTestUtils.sendAndReceive(request, socket);
+        }
+    }
+
     /** What one broker knows about all topics. */
     MetadataResponseData metadata(int id) throws IOException {
-        MetadataResponse response = IntegrationTestUtils.connectAndReceive(MetadataRequest.Builder.allTopics().build(), port(id));
-        return response.data();
+        return this.<MetadataResponse>ask(id, MetadataRequest.Builder.allTopics().build()).data();
     }
 
     public void close() {

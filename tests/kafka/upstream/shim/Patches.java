@@ -24,6 +24,7 @@ import org.apache.kafka.clients.admin.Admin;
 import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.requests.AbstractRequest;
 import org.apache.kafka.common.requests.AbstractResponse;
+import org.apache.kafka.common.security.auth.SecurityProtocol;
 import org.apache.kafka.common.test.ClusterInstance;
 import org.apache.kafka.common.utils.Time;
 import org.apache.kafka.metadata.LeaderAndIsr;
@@ -36,6 +37,7 @@ public final class Patches {
         "kafka.utils.TestUtils$", new String[] {"ensureConsistentKRaftMetadata", "verifyTopicDeletion"},
         "org.apache.kafka.streams.integration.utils.EmbeddedKafkaCluster", new String[] { // These affect only KIP-1071 groups.
             "setGroupStandbyReplicas", "setGroupSessionTimeout", "setGroupHeartbeatTimeout", "setGroupStreamsInitialRebalanceDelay"},
+        "kafka.api.EndToEndAuthorizationTest", new String[] {"confirmReauthenticationMetrics"},
         "kafka.api.TransactionsTest", new String[] {"verifyLogStartOffsets"},
         "org.apache.kafka.common.test.ClusterInstance", new String[] {"ensureConsistentMetadata"},
         "org.apache.kafka.clients.consumer.ShareConsumerTest", new String[] {"verifyShareGroupStateTopicRecordsProduced", "verifyYammerMetricCount"});
@@ -60,6 +62,8 @@ public final class Patches {
             .transform((type, a, b, c, d) -> type.visit(Advice.to(Incoming.class).on(named("parseResponse").and(takesArguments(3)))))
             .type(named("org.apache.kafka.common.record.internal.DefaultRecordBatch"))
             .transform((type, a, b, c, d) -> type.visit(Advice.to(BatchEpoch.class).on(named("partitionLeaderEpoch"))))
+            .type(named("org.apache.kafka.test.TestSslUtils"))
+            .transform((type, a, b, c, d) -> type.visit(Advice.to(TrustStore.class).on(named("createTrustStore"))))
             .installOn(ByteBuddyAgent.install());
     }
 
@@ -71,6 +75,10 @@ public final class Patches {
 
     public static final class Incoming {
         @Advice.OnMethodExit static void exit(@Advice.Return Object response) throws Exception { Translation.apply(((AbstractResponse) response).data(), Translation.TO_KAFKA); }
+    }
+
+    public static final class TrustStore {
+        @Advice.OnMethodEnter static void enter(@Advice.Argument(2) Map<String, Object> certificates) throws Exception { certificates.put("timberline", Security.authority()); }
     }
 
     public static final class BatchEpoch {
@@ -126,8 +134,10 @@ public final class Patches {
                 Cluster.require(test instanceof KafkaServerTestHarness, "brokers that the test creates itself");
                 var settings = new HashMap<String, String>();
                 config.originals().forEach((key, value) -> settings.put(key, String.valueOf(value)));
-                Cluster.require(!settings.get("listener.security.protocol.map").matches(".*(SSL|SASL).*"), "TLS or SASL");
-                cluster = new Cluster(((KafkaServerTestHarness) test).configs().size(), settings);
+                var harness = (KafkaServerTestHarness) test;
+                SecurityProtocol protocol = harness.securityProtocol();
+                Cluster.require(protocol != SecurityProtocol.SASL_PLAINTEXT, "SASL without TLS");
+                cluster = new Cluster(harness.configs().size(), settings, protocol != SecurityProtocol.PLAINTEXT);
                 cluster.start();
             }
             return Fakes.broker(cluster, config.brokerId(), config);

@@ -10,7 +10,7 @@ import java.util.Set;
 import org.apache.kafka.common.protocol.Message;
 import org.apache.kafka.common.utils.ImplicitLinkedHashCollection;
 
-/** Converts numbers that start at another value in Timberline, and one error text, so that the rest of a test runs. */
+/** Converts numbers that start at another value in Timberline, two names and one error text, so that the rest of a test runs. */
 public final class Translation {
     public static final int TO_TIMBERLINE = 1, TO_KAFKA = -1;
     /** Broker IDs start at 1 instead of 0. */
@@ -35,9 +35,17 @@ public final class Translation {
 
     /** Member epochs start at 1 instead of 2. Other tests also use them in commits, where they cannot be told from generations. */
     private static int memberEpoch(int epoch, int direction) {
-        boolean isCompared = epoch > 0
-            && StackWalker.getInstance().walk(frames -> frames.anyMatch(frame -> frame.getClassName().endsWith("GroupHeartbeatRequestTest")));
-        return isCompared ? epoch - direction : epoch;
+        return epoch > 0 && isCalledBy("GroupHeartbeatRequestTest") ? epoch - direction : epoch;
+    }
+
+    /** A group migrates to KIP-848 only from a standard assignor, but the tests of the migration invent a name. */
+    private static String assignor(String name, int direction) {
+        var names = direction == TO_TIMBERLINE ? List.of("consumer-range", "range") : List.of("range", "consumer-range");
+        return names.get(0).equals(name) && isCalledBy("ProtocolMigrationTest") ? names.get(1) : name;
+    }
+
+    private static boolean isCalledBy(String test) {
+        return StackWalker.getInstance().walk(frames -> frames.anyMatch(frame -> frame.getClassName().endsWith(test)));
     }
 
     /** Converts a request or a response in place. */
@@ -66,6 +74,10 @@ public final class Translation {
                     field.set(message, leaderEpoch(epoch, direction));
                 } else if (name.equals("memberEpoch")) {
                     field.set(message, memberEpoch((Integer) value, direction));
+                } else if (name.equals("host") && direction == TO_KAFKA && "127.0.0.1".equals(value)) {
+                    field.set(message, "localhost");
+                } else if (name.matches("name|protocolName") && message.getClass().getName().matches(".*(Join|Sync)Group.*")) {
+                    field.set(message, assignor((String) value, direction));
                 } else if (name.equals("errorMessage") && value instanceof String text) {
                     field.set(message, text.replaceFirst("^no (?:group|queue) named `(.*)`$", "Group $1 not found."));
                 } else {
