@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use timberline_client::{Admin, ConfigChange, ConfigEntry, Error, NewTopic, Reason};
+use timberline_client::{Admin, ConfigChange, ConfigEntry, ConfigSource, Error, NewTopic, Reason};
 
 use crate::error::bare_message;
 
@@ -71,6 +71,24 @@ impl Setting {
             Some(if is_endless { -1 } else { number })
         };
         self.value == target || number(target).is_some() && number(&self.value) == number(target)
+    }
+}
+
+/// Replaces an empty `cleanup.policy`, under which Kafka ignores the retention limits, with settings
+/// that also keep all records in the target.
+pub(crate) fn replace_empty_policy(settings: &mut [Setting]) {
+    let mut all = settings.iter();
+    let empty = all.find(|item| item.key == CLEANUP && item.value.trim().is_empty());
+    let Some(origin) = empty.map(|item| item.origin) else {
+        return;
+    };
+    for item in settings {
+        let value = match item.key.as_str() {
+            CLEANUP => DELETE,
+            "retention.bytes" | "retention.ms" => "-1",
+            _ => continue,
+        };
+        (item.value, item.origin) = (value.to_owned(), origin);
     }
 }
 
@@ -240,7 +258,10 @@ pub(crate) fn differences(source: &[Setting], target: &[ConfigEntry]) -> Vec<Str
             )),
         }
     };
-    let relevant = source.iter().filter(|item| item.is_relevant());
+    let is_set_in_target = |item: &Setting| {
+        (target.iter()).any(|entry| entry.key == item.key && entry.source == ConfigSource::Topic)
+    };
+    let relevant = (source.iter()).filter(|item| item.is_relevant() || is_set_in_target(item));
     relevant.filter_map(differs).collect()
 }
 
@@ -397,6 +418,28 @@ mod tests {
             ];
             assert_eq!(shorter_defaults(&source, &[]).len(), count, "{policy}");
         }
+    }
+
+    #[test]
+    fn an_empty_policy_becomes_unlimited_retention() {
+        let mut source = [
+            setting(CLEANUP, "", Origin::Topic),
+            setting("retention.ms", "3000", Origin::BuiltIn),
+        ];
+        replace_empty_policy(&mut source);
+        let expected = [(CLEANUP, DELETE), ("retention.ms", "-1")];
+        assert_eq!(
+            source,
+            expected.map(|(key, value)| setting(key, value, Origin::Topic))
+        );
+    }
+
+    #[test]
+    fn a_setting_of_only_the_target_is_a_difference() {
+        let source = [setting(TIMESTAMPS, "CreateTime", Origin::BuiltIn)];
+        let mut target = entry(TIMESTAMPS, LOG_APPEND_TIME);
+        target.source = ConfigSource::Topic;
+        assert_eq!(differences(&source, &[target]).len(), 1);
     }
 
     #[test]

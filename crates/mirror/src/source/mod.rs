@@ -9,7 +9,7 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use timberline_kafka::messages::{
-    describe_acls, describe_client_quotas, describe_configs, describe_log_dirs, describe_producers,
+    describe_acls, describe_client_quotas, describe_configs, describe_producers,
     describe_share_group_offsets, describe_user_scram_credentials, fetch, find_coordinator,
     list_groups, list_offsets, list_transactions, metadata, offset_fetch,
 };
@@ -17,7 +17,7 @@ use timberline_kafka::messages::{
 use timberline_record::Record;
 
 use crate::Error;
-use crate::settings::{Origin, Setting};
+use crate::settings::{Origin, Setting, replace_empty_policy};
 
 pub use connection::Connection;
 pub use login::{Access, Login};
@@ -31,7 +31,6 @@ mod version {
     pub(super) const FETCH: RangeInclusive<i16> = 10..=12;
     pub(super) const LIST_OFFSETS: RangeInclusive<i16> = 2..=5;
     pub(super) const DESCRIBE_CONFIGS: RangeInclusive<i16> = 1..=4;
-    pub(super) const LOG_DIRS: RangeInclusive<i16> = 1..=4;
     pub(super) const LIST_GROUPS: RangeInclusive<i16> = 1..=5;
     pub(super) const FIND_COORDINATOR: RangeInclusive<i16> = 1..=3;
     pub(super) const OFFSET_FETCH: RangeInclusive<i16> = 5..=7;
@@ -249,6 +248,14 @@ impl Source {
         leader: i32,
         position: (Arc<str>, i32, i64),
     ) -> Result<Vec<DecodedBatch>, Error> {
+        Ok(committed(self.fetch_one(leader, position).await?))
+    }
+
+    async fn fetch_one(
+        &mut self,
+        leader: i32,
+        position: (Arc<str>, i32, i64),
+    ) -> Result<fetch::PartitionData, Error> {
         let mut connection = self.take_connection(leader).await?;
         let response = fetch_from(&mut connection, vec![position]).await?;
         self.return_connection(connection);
@@ -259,29 +266,27 @@ impl Source {
             .next()
             .unwrap_or_default();
         check("the fetch request", data.error_code)?;
-        Ok(committed(data))
+        Ok(data)
     }
 
-    /// The size of a partition on its leader's disk, if the source reveals it.
+    /// The size of the batches at these offsets, as stored. Stops counting at `enough`.
     pub(crate) async fn size(
         &mut self,
-        (topic, partition): (&str, i32),
         leader: i32,
-    ) -> Option<u64> {
-        let topics = Some(vec![describe_log_dirs::DescribableLogDirTopic {
-            topic: topic.to_owned(),
-            partitions: vec![partition],
-        }]);
-        let request = describe_log_dirs::Request { topics };
-        let response = self.send_request(leader, &request, version::LOG_DIRS).await;
-        let topics = response
-            .ok()?
-            .results
-            .into_iter()
-            .flat_map(|dir| dir.topics);
-        let mut partitions = topics.flat_map(|topic| topic.partitions);
-        let found = partitions.find(|found| !found.is_future_key)?;
-        u64::try_from(found.partition_size).ok()
+        (topic, partition): (&Arc<str>, i32),
+        mut offsets: Range<i64>,
+        enough: u64,
+    ) -> Result<u64, Error> {
+        let mut bytes = 0;
+        while !offsets.is_empty() && bytes < enough {
+            let position = (Arc::clone(topic), partition, offsets.start);
+            let (size, next) = records::extent(&self.fetch_one(leader, position).await?);
+            if next <= offsets.start {
+                break;
+            }
+            (bytes, offsets.start) = (bytes + size, next);
+        }
+        Ok(bytes)
     }
 
     /// The ID of a partition's oldest open transaction, if the source reveals it.
@@ -360,7 +365,9 @@ impl Source {
 
     /// Fetches a topic's effective configuration.
     pub(crate) async fn settings(&mut self, topic: &str) -> Result<Vec<Setting>, Error> {
-        self.configuration(TOPIC, topic).await
+        let mut settings = self.configuration(TOPIC, topic).await?;
+        replace_empty_policy(&mut settings);
+        Ok(settings)
     }
 
     /// Fetches a group's effective configuration. Explicit values have [`Origin::Topic`].

@@ -91,6 +91,22 @@ fn take_batch(bytes: &mut Bytes) -> Option<Bytes> {
     (bytes.len() >= end).then(|| bytes.split_to(end))
 }
 
+/// The size of the complete batches, and the offset that follows them.
+pub(crate) fn extent(data: &PartitionData) -> (u64, i64) {
+    let (mut size, mut next) = (0, 0);
+    for mut bytes in data.records.iter().flat_map(|records| records.0.clone()) {
+        while let Some(batch) = take_batch(&mut bytes) {
+            size += batch.len() as u64;
+            next = match BatchHeader::decode(&batch) {
+                Ok(header) => header.next_offset(),
+                // A message of an older format starts with its last offset.
+                Err(_) => batch.as_ref().get_i64().saturating_add(1),
+            };
+        }
+    }
+    (size, next)
+}
+
 /// Whether compaction has removed offsets at or after `next` from the fetched batches.
 pub(crate) fn has_gaps(data: &PartitionData, mut next: i64) -> bool {
     for mut bytes in data.records.iter().flat_map(|records| records.0.clone()) {

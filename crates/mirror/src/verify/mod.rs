@@ -205,9 +205,17 @@ impl Mirror {
         let only_in_source = if same_offsets { target.start } else { 0 };
         // The same records can be larger in the target, so they must fill the limit in both.
         let mut size = u64::try_from(state.size_bytes).ok();
-        if only_in_source > source.start && of_source.limits_local_size() {
-            let whole = self.source.size((topic, number), leader).await;
-            let kept = retention::share_from(only_in_source, &source, whole.unwrap_or(0));
+        if let Some(limit) = of_source
+            .bytes_max
+            .filter(|_| only_in_source > source.start)
+        {
+            let kept = only_in_source..source.end;
+            let kept = self
+                .source
+                .size(leader, (topic, number), kept, limit)
+                .await?;
+            // The target's frames and batches differ a little even with the same compression.
+            let kept = kept.saturating_add(kept / 10);
             size = Some(size.map_or(kept, |size| size.min(kept)));
         }
         let only_in_source = of_source.before(only_in_source, size);
