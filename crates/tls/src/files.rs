@@ -31,11 +31,19 @@ fn read(file: &Path) -> Result<Vec<u8>, Error> {
         file: file.to_owned(),
         source,
     })?;
-    // Editors add a byte-order mark, which `cat` then leaves in the middle of a chain.
     Ok(match String::from_utf8(bytes) {
-        Ok(text) => text.replace('\u{feff}', "").into_bytes(),
+        Ok(text) => normalized(&text).into_bytes(),
         Err(binary) => binary.into_bytes(),
     })
+}
+
+/// The parser skips a section unless its first line starts with the dashes. Editors add a byte-order
+/// mark or indentation, and `cat` joins two lines if a file lacks its last line break.
+fn normalized(pem: &str) -> String {
+    let pem = pem
+        .replace('\u{feff}', "")
+        .replace("-----BEGIN ", "\n-----BEGIN ");
+    pem.lines().flat_map(|line| [line.trim(), "\n"]).collect()
 }
 
 fn invalid(file: &Path, reason: impl ToString) -> Error {
@@ -157,6 +165,21 @@ impl CertificateIdentity {
         CertificateIdentity {
             name,
             is_server: uses.is_some_and(|uses| uses.value.server_auth),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn joined_and_indented_certificates_are_all_read() {
+        let one = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----";
+        for between in ["", "\n  ", "\r\n\u{feff}"] {
+            let pem = normalized(&[one, one].join(between));
+            let read = CertificateDer::pem_slice_iter(pem.as_bytes());
+            assert_eq!(read.map(Result::unwrap).count(), 2, "{between:?}");
         }
     }
 }

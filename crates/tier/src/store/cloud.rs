@@ -280,7 +280,11 @@ impl Location {
             }
         };
         // The client's error may quote the key, and the variable may hold a key instead of a path.
-        let client = builder.with_application_credentials(file).build();
+        let text = std::fs::read_to_string(&file).unwrap_or_default();
+        let client = match text.strip_prefix('\u{feff}') {
+            Some(key) => builder.with_service_account_key(key).build(),
+            None => builder.with_application_credentials(file).build(),
+        };
         client.map(Backend::of).map_err(|_| {
             let expected = "expected a readable file with the JSON key of a service account";
             invalid(key, expected)
