@@ -8,6 +8,7 @@ use timberline_proto::v1::reset_offsets_item::To;
 use timberline_proto::v1::{ItemError, TopicRef, topic_ref};
 use timberline_proto::{internal as pb, v1};
 use timberline_state::access::Acl;
+use timberline_state::queues::settings::CONSUMER_KEYS;
 
 use crate::session::audit::{Change, list, without_url_secrets};
 use crate::session::{Call, Session};
@@ -61,8 +62,10 @@ fn topic(session: &Session, topic: Option<&TopicRef>) -> String {
 
 /// A mistaken setting may be a client's password, so only the values of known keys are shown.
 fn setting(key: &str, value: &str) -> String {
-    let is_queue_key = key.starts_with("share.") || key.starts_with("errors.");
-    match is_queue_key || timberline_state::topic::config::key(key).is_ok() {
+    let is_group_key = key.starts_with("share.")
+        || key.starts_with("errors.")
+        || CONSUMER_KEYS.iter().any(|known| known.name == key);
+    match is_group_key || timberline_state::topic::config::key(key).is_ok() {
         true => format!("{key}={value}"),
         false => format!("{key}=(redacted)"),
     }
