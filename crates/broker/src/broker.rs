@@ -20,7 +20,7 @@ use crate::config::BrokerConfig;
 use crate::console::Slot;
 use crate::kafka::ListenerName;
 use crate::waiting::WaitingStart;
-use crate::{canary, certificate, grpc, host, http, kafka};
+use crate::{canary, certificate, grpc, host, http, kafka, unused_keys};
 
 /// How long a write to an HTTP client may stall.
 const HTTP_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -173,7 +173,7 @@ impl Broker {
             }));
         }
         tasks.extend(kafka::serve(&node, &tls, kafka.open));
-        certificate::warn_of_unused_files(&node);
+        unused_keys::warn(node.config(), &lifecycle.warnings);
         tasks.extend(tls.map(|tls| {
             lifecycle.spawn("certificates", |task| {
                 certificate::reload_periodically(tls, Arc::clone(&node), task)

@@ -70,23 +70,6 @@ fn name_warning(node: &Node, tls: &BrokerTls) -> Option<String> {
     })
 }
 
-/// Warns if a certificate or token keys are configured, but no listener can use them.
-pub(crate) fn warn_of_unused_files(node: &Node) {
-    let config = node.config();
-    let is_plain = [config.tls.grpc, config.tls.kafka, config.tls.http] == [TlsUse::Off; 3];
-    let warning = (config.access.token_keys_file.0.is_some() && is_plain).then(|| {
-        "access.token_keys_file has no effect, because tokens are accepted only over TLS, which no listener for clients has".to_owned()
-    });
-    let warnings = &node.lifecycle().warnings;
-    warnings.set(WarningSubject::TokenKeys, warning);
-    let is_unused =
-        config.tls.certificate_file.0.is_some() && is_plain && config.tls.peer == TlsUse::Off;
-    let warning = is_unused.then(|| {
-        "tls.certificate_file has no effect, because tls.grpc, tls.kafka, tls.http and tls.peer are all \"off\"".to_owned()
-    });
-    warnings.set(WarningSubject::CertificateUnused, warning);
-}
-
 /// The configured host names and addresses of this broker.
 fn hosts(config: &BrokerConfig, own_host: OwnHost) -> Vec<String> {
     let listen = &config.listen;

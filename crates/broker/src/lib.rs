@@ -5,6 +5,7 @@
 //! - `http`: probes, metrics and diagnostics. `console`: the web UI. `login`: HTTP authentication.
 //! - `canary`: a built-in client that measures latency and availability.
 //! - `host`: resource limits. `certificate`: the broker's TLS certificate.
+//! - `unused_keys`: warnings about settings that have no effect.
 //!
 //! This crate translates between wire protocols and a `Session` of `timberline_node`, and owns
 //! protocol-specific policy such as retries. The session authorizes, routes and executes requests.
@@ -21,6 +22,7 @@ mod host;
 mod http;
 mod kafka;
 mod login;
+mod unused_keys;
 mod waiting;
 
 pub use broker::{Broker, RunningBroker};

@@ -67,7 +67,7 @@ fn clients_of_a_named_listener_get_each_brokers_address_for_it() {
         let listeners = format!("first://{first},SECOND://{second}");
         trio.kill(id);
         trio.restart(id, &[("TIMBERLINE_KAFKA__LISTENERS".to_owned(), listeners)]);
-        let expected = (id == 1).then_some("advertises no listener FIRST");
+        let expected = (id == 1).then_some("has no listener FIRST");
         wait_for("the warning about other brokers", || {
             let health = run(trio.command(&["cluster", "health"]), b"");
             (expected.is_none_or(|text| health.out.contains(text))).then_some(())

@@ -12,8 +12,6 @@ pub enum WarningSubject {
     CertificateExpiry,
     /// An advertised name that the certificate lacks.
     CertificateName,
-    /// A certificate that no listener uses.
-    CertificateUnused,
     /// The address advertised to gRPC clients.
     GrpcAddress,
     /// The address advertised to Kafka clients.
@@ -46,8 +44,8 @@ pub enum WarningSubject {
     TierShared,
     /// Groups with members that have no metrics.
     GroupMetrics,
-    /// Token keys that no listener can use.
-    TokenKeys,
+    /// A key that has no effect without another.
+    Unused(&'static str),
     /// ACLs and other restrictions that are neither enforced nor logged.
     AccessOff,
     /// The memory limit.
@@ -94,6 +92,10 @@ impl Warnings {
             return known.clone_from(text);
         }
         self.set(subject, text);
+    }
+
+    pub(crate) fn has(&self, subject: WarningSubject) -> bool {
+        self.0.lock().contains_key(&subject)
     }
 
     pub(crate) fn all(&self) -> Vec<String> {

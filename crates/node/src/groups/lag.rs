@@ -192,6 +192,8 @@ impl GroupLagMonitor {
             let is_enabled = self.config.metrics.groups_max > 0;
             loop {
                 while !self.is_being_scraped() {
+                    // Without new samples, the warning would outlast its cause.
+                    (host.controller.lifecycle.warnings).set(WarningSubject::GroupMetrics, None);
                     self.scraped.notified().await;
                 }
                 let sample = sample_lag(&self.coordinators, &self.config).await;

@@ -21,6 +21,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(10);
 const PROBES_PER_DELAY: u32 = 8;
 /// Writes are charged more than reads, so only one probe in this many writes unless a write fails.
 const PROBES_PER_WRITE: u32 = 6;
+/// While the store has another cluster's objects, one probe in this many looks for them again.
+const PROBES_PER_LISTING: u32 = 3;
 /// After a start or a change of the store's identity, a broker waits this long for the controller
 /// and the other brokers, and checks in the given interval.
 const STARTUP: Duration = Duration::from_secs(5);
@@ -170,6 +172,11 @@ async fn repeat(
         if store.is_available() && !is_listed {
             replicas.tier.wake.notify_one();
             is_listed = warn_of_other_clusters(controller, &store.bucket).await;
+        } else if count % PROBES_PER_LISTING == 0
+            && store.is_available()
+            && warnings.has(WarningSubject::TierShared)
+        {
+            warn_of_other_clusters(controller, &store.bucket).await;
         }
         let mut revisions = replicas.metadata.revisions();
         let changed = async {
