@@ -8,7 +8,7 @@ use timberline_state::groups::core::events::Change;
 use super::findings::{
     LINES_MAX, Partitions, command, finding, label, lag, lines, show_record, span,
 };
-use super::{Cause, Evidence, PartitionEvidence, millis};
+use super::{Cause, Evidence, PartitionEvidence, RESTARTS_MIN, millis};
 use crate::base::activity::{Event, Rejection};
 use crate::base::connected::sanitize;
 
@@ -52,10 +52,17 @@ impl Evidence {
         let ages = self.now - restarts.last()?.at..=self.now - restarts.first()?.at;
         let was_received = (partition.fetches.iter())
             .any(|fetch| ages.contains(&millis(fetch.idle_ms)) && partition.was_sent_by(fetch));
+        // A job that stops after some records has only prefetched those of its other partitions.
+        let last_run = self.now - restarts[restarts.len() - RESTARTS_MIN].at;
+        let works_elsewhere = most(&|event| event.membership.change == Change::Left)
+            && self.partitions.iter().any(|other| {
+                self.lags(other) && other.unchanged_for.is_some_and(|time| time < last_run)
+            });
         Some(match () {
             () if !self.duplicates().is_empty() => Cause::DuplicateInstance,
             () if self.may_have_lost_commit(partition) => Cause::Rebalances,
             () if most(&|event| self.is_poll_timeout(event)) => Cause::PollTimeout,
+            () if works_elsewhere => Cause::Rebalances,
             () if was_received && !most(&|event| self.has_survived(event)) => Cause::CrashLoop,
             () => Cause::Rebalances,
         })
