@@ -541,6 +541,10 @@ async fn coordinator(client: &Client, key: String, kind: i8) -> find_coordinator
                 Some(Reason::NotEnoughBrokers | Reason::InvalidReplicationFactor) => {
                     Code::CoordinatorNotAvailable
                 }
+                // Clients give up after UNKNOWN_SERVER_ERROR, although another broker could answer.
+                _ if error::code(&cause) == Code::UnknownServerError => {
+                    Code::CoordinatorNotAvailable
+                }
                 _ => error::code_or(&cause, Code::CoordinatorNotAvailable),
             };
             (found.error_code, found.error_message) = (code.number(), Some(cause.message));
