@@ -21,13 +21,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 
+use super::listeners::LENGTH_PREFIX_BYTES;
 use super::response::{Outcome, Pending, ResponseFuture};
 use super::shares::sessions::Sessions;
 use super::{Client, ListenerName, Server, calls, fetch, login};
 use crate::busy::BusyTime;
 
-/// Size of a request's length prefix. Receiving it completes the listener's handshake.
-pub(super) const LENGTH_PREFIX_BYTES: usize = 4;
 /// Maximum pending responses per connection.
 const PENDING_MAX: usize = 64;
 /// Size of the read-ahead buffer. Most requests fit in one read.

@@ -9,8 +9,10 @@ use timberline_node::{
 use timberline_state::metadata::table::KafkaAddresses;
 use timberline_tls::{BrokerTls, Purpose};
 
-use super::connection::LENGTH_PREFIX_BYTES;
 use crate::config::BrokerConfig;
+
+/// Size of a request's length prefix. Receiving it completes the listener's handshake.
+pub(super) const LENGTH_PREFIX_BYTES: usize = 4;
 
 /// The listener a client connected to, which determines the addresses advertised to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
