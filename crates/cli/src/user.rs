@@ -80,7 +80,12 @@ pub(crate) async fn run(args: UserArgs) -> Result<(), Failure> {
 async fn create(args: CreateArgs) -> Result<(), Failure> {
     let mut input = String::new();
     if args.password_stdin {
-        io::stdin().lock().read_line(&mut input)?;
+        io::stdin().lock().read_line(&mut input).map_err(|error| {
+            Failure::usage(format!(
+                "cannot read the password from standard input: {error}"
+            ))
+            .next("Provide it as one line of UTF-8.")
+        })?;
         input = first_line(&input).to_owned();
         if input.is_empty() {
             return Err(Failure::usage("there is no password on standard input"));
