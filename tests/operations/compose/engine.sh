@@ -41,7 +41,7 @@ engine=
 end() {
     local status=$?
     [ "$status" = 0 ] || tail -n 5 "$work"/*.log 2>/dev/null || true
-    kill $(jobs -p) 2>/dev/null || true
+    jobs -p | xargs -r kill 2>/dev/null || true
     if [ -n "$engine" ]; then
         compose down -v -t 5 >/dev/null 2>&1 || true
         kill "$engine" 2>/dev/null || true
@@ -56,8 +56,9 @@ trap end EXIT
 ip netns add "$NETWORK" 2>/dev/null || unable "no network namespace can be made here"
 inside() { nsenter --net=/run/netns/"$NETWORK" "$@"; }
 inside ip link set lo up
-inside ip link add host0 type bridge && inside ip addr add $HOST_ADDRESS/32 dev host0 && inside ip link set host0 up ||
-    unable "the kernel has no bridges"
+inside ip link add host0 type bridge || unable "the kernel has no bridges"
+inside ip addr add $HOST_ADDRESS/32 dev host0
+inside ip link set host0 up
 for driver in overlay2 vfs; do
     # Not by the function: $! must be the daemon.
     nsenter --net=/run/netns/"$NETWORK" dockerd --data-root "$work/data" --exec-root "$work/exec" --pidfile "$work/pid" --host "$DOCKER_HOST" \
