@@ -250,7 +250,10 @@ mod tests {
     use super::*;
 
     /// Files in `deploy/` that are not embedded.
-    const NOT_EMBEDDED: [&str; 6] = [
+    const NOT_EMBEDDED: [&str; 9] = [
+        "docker/kafka/Dockerfile",
+        "docker/kafka/install",
+        "docker/kafka/start",
         "README.md",
         "timberline.service",
         "grafana/dashboards.py",

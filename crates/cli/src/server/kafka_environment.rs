@@ -385,6 +385,9 @@ impl Translation {
                 (self.settings).extend(public.map(|address| (*advertise_key, address)));
             } else {
                 let name = &listener.name;
+                if clients[..index].iter().any(|other| other.name == *name) {
+                    return Err(format!("KAFKA_LISTENERS has the name {name} twice"));
+                }
                 named.push(format!("{name}://{}", self.bind_address(listener)?));
                 named_public.extend(public.map(|address| format!("{name}://{address}")));
             }
