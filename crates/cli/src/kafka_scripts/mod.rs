@@ -1,7 +1,8 @@
 //! Replacements for the scripts of Kafka that containers use for health checks and to set up topics.
 //! The binary acts as one of them if a link gives it that name. See `docs/kafka-image.md`.
 //!
-//! Options, output and the exit status 1 for a failure are Kafka's, because callers depend on them.
+//! Options, results and the exit status 1 for a failure follow Kafka's, because callers depend on
+//! them. Errors have Timberline's format, and APIs are listed without their names.
 
 mod cluster;
 mod configs;

@@ -1,5 +1,5 @@
-//! The replacements for Kafka's scripts, and listeners beyond the first two. The expected output is
-//! that of Kafka 4.3.1's scripts.
+//! The replacements for Kafka's scripts, and listeners beyond the first two. The expected results of
+//! creating, changing and describing a topic are those of Kafka 4.3.1's scripts.
 
 use std::os::unix::process::CommandExt;
 
