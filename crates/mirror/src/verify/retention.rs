@@ -55,9 +55,27 @@ impl Deleted {
         if offset >= self.start {
             return false;
         }
-        let is_expired = self.is_full || Some(timestamp) < self.expired_before_ms;
+        // A negative timestamp means that the record has none.
+        let is_old = timestamp >= 0 && Some(timestamp) < self.expired_before_ms;
+        let is_expired = self.is_full || is_old;
         self.expired += u64::from(is_expired);
         self.has_others |= !is_expired;
         is_expired
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_without_a_timestamp_is_not_known_to_have_expired() {
+        let retention = Retention {
+            expired_before_ms: Some(1_000),
+            bytes_max: None,
+        };
+        let mut deleted = retention.before(1, None);
+        let excused = [-1, 0, 999, 1_000].map(|timestamp| deleted.excuses(0, timestamp));
+        assert_eq!(excused, [false, true, true, false]);
     }
 }
