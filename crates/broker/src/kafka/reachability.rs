@@ -32,7 +32,11 @@ pub(super) async fn check(
     let session = Session::new(&node, Caller::client(None));
     let advertised = listener.address(session.local_broker().1).to_owned();
     let (key, advertise_key) = listener.keys();
-    let Some(why) = problem(&session, &listener, &advertised, tls.as_deref()).await else {
+    // The other listeners' addresses need not be reachable from inside, unless only this host can
+    // connect to them.
+    let must_respond = listener == ListenerName::Main || address.ip().is_loopback();
+    let why = problem(&session, &listener, &advertised, tls.as_deref()).await;
+    let Some(why) = why.filter(|why| must_respond || !why.starts_with(UNREACHABLE)) else {
         return;
     };
     match why.starts_with(UNREACHABLE) {
@@ -94,8 +98,6 @@ async fn problem(
         }
         // This host has run out of ephemeral ports.
         Ok(Err(error)) if error.kind() == io::ErrorKind::AddrNotAvailable => None,
-        // The other listeners' addresses need not be reachable from inside.
-        _ if *listener != ListenerName::Main => None,
         Ok(Err(error)) => Some(format!("{UNREACHABLE}: {error}")),
         Err(_) => Some(format!("{UNREACHABLE} within {TIMEOUT:?}")),
     }

@@ -303,6 +303,13 @@ impl Translation {
                 .map_or(Ok(Vec::new()), |variable| variable.listeners())
         };
         let (mut all, advertised) = (parse("listeners")?, parse("advertised.listeners")?);
+        for (variable, listeners) in [("LISTENERS", &all), ("ADVERTISED_LISTENERS", &advertised)] {
+            for (index, Listener { name, .. }) in listeners.iter().enumerate() {
+                if listeners[..index].iter().any(|other| other.name == *name) {
+                    return Err(format!("KAFKA_{variable} has the name {name} twice"));
+                }
+            }
+        }
         if all.is_empty() {
             all.extend(advertised.iter().map(|listener| Listener {
                 host: String::new(),
@@ -385,9 +392,6 @@ impl Translation {
                 (self.settings).extend(public.map(|address| (*advertise_key, address)));
             } else {
                 let name = &listener.name;
-                if clients[..index].iter().any(|other| other.name == *name) {
-                    return Err(format!("KAFKA_LISTENERS has the name {name} twice"));
-                }
                 named.push(format!("{name}://{}", self.bind_address(listener)?));
                 named_public.extend(public.map(|address| format!("{name}://{address}")));
             }
@@ -459,6 +463,11 @@ impl Translation {
                     node.name, node.value
                 ));
             }
+        }
+        if let ([(id, address)], None) = (&voters[..], &node)
+            && !id.is_empty()
+        {
+            self.warnings.push(format!("KAFKA_CONTROLLER_QUORUM_VOTERS lists only {address} and KAFKA_NODE_ID is not set, so this broker forms a cluster of its own; for several brokers, list them all"));
         }
         let is_other =
             |id: &str| !id.is_empty() && node.as_ref().is_some_and(|node| node.value != id);

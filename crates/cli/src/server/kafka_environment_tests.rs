@@ -178,3 +178,21 @@ fn defaults_follow_the_image_and_doubtful_ones_are_reported() {
     translated("AUTHORIZER_CLASS_NAME=com.example.Own ALLOW_EVERYONE_IF_NO_ACL_FOUND=true")
         .unwrap_err();
 }
+
+#[test]
+fn a_listener_name_is_used_once() {
+    for variable in ["LISTENERS", "ADVERTISED_LISTENERS"] {
+        let twice = translated(&format!("{variable}=PLAINTEXT://:1,PLAINTEXT://:2"));
+        let expected = format!("KAFKA_{variable} has the name PLAINTEXT twice");
+        assert_eq!(twice.err(), Some(expected));
+    }
+}
+
+#[test]
+fn a_single_voter_that_may_be_another_broker_is_reported() {
+    for (node, warns) in [("", true), ("NODE_ID=1", false)] {
+        let translation = translated(&format!("CONTROLLER_QUORUM_VOTERS=1@a:9093 {node}"));
+        let warnings = translation.unwrap().warnings.join(" ");
+        assert_eq!(warnings.contains("a cluster of its own"), warns);
+    }
+}
