@@ -79,8 +79,32 @@ pub fn compile(pattern: &str) -> Result<Regex, Error> {
     };
     // Compile the pattern alone first, so that unbalanced parentheses cannot escape the enclosing
     // expression.
-    build(pattern)?;
+    let pattern = unquoted(pattern);
+    build(&pattern)?;
     build(&format!(r"\A(?:{pattern})\z"))
+}
+
+/// Escapes the literal text between `\Q` and `\E`, which Java's `Pattern.quote` writes.
+fn unquoted(pattern: &str) -> String {
+    let (mut result, mut rest) = (String::new(), pattern);
+    while let Some((before, after)) = rest.split_once('\\') {
+        result += before;
+        let mut signs = after.chars();
+        match signs.next() {
+            Some('Q') => {
+                let quoted = signs.as_str();
+                let (literal, after) = quoted.split_once(r"\E").unwrap_or((quoted, ""));
+                result += &regex::escape(literal);
+                rest = after;
+            }
+            escaped => {
+                result.push('\\');
+                result.extend(escaped);
+                rest = signs.as_str();
+            }
+        }
+    }
+    result + rest
 }
 
 /// The patterns of one group's members, and what they match.
@@ -166,6 +190,18 @@ fn matching(pattern: &str, topics: &Topics) -> Arc<[TopicId]> {
 mod tests {
     use super::*;
     use crate::groups::topics::TopicView;
+
+    #[test]
+    fn quoted_text_is_literal() {
+        for (pattern, matching, other) in [
+            (r"\Qapp.v1-\E.*", "app.v1-a", "appxv1-a"),
+            (r"a\.\Q(b", "a.(b", "a.b"),
+            (r"\\Q.", r"\Qx", "."),
+        ] {
+            let regex = compile(pattern).unwrap();
+            assert!(regex.is_match(matching) && !regex.is_match(other), "{pattern}");
+        }
+    }
 
     fn topics(names: &[&str]) -> Topics {
         let mut topics = Topics::new(1);
