@@ -142,6 +142,8 @@ impl Key {
     /// `min.insync.replicas` with the in-sync replicas, so it is never below a majority.
     pub fn reported(&self, value: &str, replicas: usize) -> String {
         match value.parse::<usize>() {
+            // A higher value may remain from a time when the topic had fewer replicas.
+            Ok(_) if self.name == IN_SYNC && replicas >= 3 => majority(replicas).to_string(),
             Ok(count) if self.name == IN_SYNC => count.max(majority(replicas)).to_string(),
             _ => value.to_owned(),
         }
@@ -673,6 +675,7 @@ mod tests {
             check_in_sync(IN_SYNC, value, replicas).unwrap();
             assert_eq!(key.reported(value, replicas), reported);
         }
+        assert_eq!(key.reported("3", 3), "2");
         check_in_sync(IN_SYNC, "3", 3).unwrap_err();
         check_in_sync(IN_SYNC, "4", 3).unwrap_err();
     }
