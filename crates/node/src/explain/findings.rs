@@ -638,6 +638,10 @@ pub(super) fn report(
                 records(unattended)
             ),
         ),
+        None if evidence.partitions.iter().any(|at| at.error.is_some()) => (
+            "unknown",
+            "The lag is unknown in a topic to which no member subscribes; see `timberline group lag`.".to_owned(),
+        ),
         // The subscriptions of former members are not stored.
         None if lag == 0 && evidence.members.is_empty() => (
             "healthy",

@@ -96,6 +96,12 @@ impl Evidence {
 
     /// The other rejections, of clients that have not joined since.
     pub(super) fn rejected_joins(&self) -> Vec<&Rejection> {
+        // Different applications may have the same client ID.
+        let is_read = |topic| {
+            let mut subscriptions = self.members.iter().map(|member| &member.subscription);
+            subscriptions.any(|to| to.pattern.is_some() || to.topics.contains(topic))
+                || (self.events.iter()).any(|event| event.membership.topics.contains(topic))
+        };
         let has_joined = |rejection: &Rejection| {
             self.events.iter().any(|event| {
                 event.at > rejection.at
@@ -105,7 +111,7 @@ impl Evidence {
         };
         let rejections = self.recent_rejections();
         rejections
-            .filter(|at| at.duplicate.is_none() && !has_joined(at))
+            .filter(|at| at.duplicate.is_none() && !(has_joined(at) && at.topics.iter().all(is_read)))
             .collect()
     }
 

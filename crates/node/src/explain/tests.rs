@@ -666,3 +666,28 @@ fn records_are_lost_also_in_a_topic_without_a_subscriber() {
     (partition.position.log_start, partition.position.unread) = (150, 0);
     assert_eq!(causes(&evidence), [Cause::RecordsLost]);
 }
+
+#[test]
+fn a_rejection_stands_until_its_topics_have_a_reader() {
+    for (topic, standing) in [("t", 0), ("other", 1)] {
+        let mut evidence = group(1);
+        evidence.rejections.push(Rejection {
+            at: evidence.now - seconds(2),
+            topics: vec![topic.into()],
+            ..Rejection::new(("app", ""), None, "no common assignor")
+        });
+        add_events(&mut evidence, "owner", &[1], &[Change::Joined]);
+        assert_eq!(evidence.rejected_joins().len(), standing);
+    }
+}
+
+#[test]
+fn an_unsubscribed_partition_without_a_leader_is_not_healthy() {
+    let mut evidence = group(1);
+    evidence.partitions[0] = PartitionEvidence {
+        topic: "former".to_owned(),
+        error: Some(ApiError::new(Reason::NoLeader, "no leader")),
+        ..PartitionEvidence::default()
+    };
+    assert_eq!(diagnose(&evidence).status, "unknown");
+}

@@ -12,6 +12,9 @@ use super::calls::groups::convert;
 use super::{Operation, Resource, Session};
 use crate::base::activity::Rejection;
 
+/// The number of a rejected client's topics that are remembered.
+const REJECTED_TOPICS_MAX: usize = 8;
+
 impl Session {
     /// Records the reason that a member gives for rejoining or leaving, before the request is sent.
     pub fn record_member_reason(&self, group: &str, member: &str, reason: Option<&str>) {
@@ -27,7 +30,7 @@ impl Session {
 
     /// Records for `group explain` that a join was rejected or an instance ID is in use. Errors that
     /// clients retry are ignored. The caller must have been authorized for the group.
-    pub fn record_rejection(&self, group: &str, instance: Option<&str>, error: &ApiError) {
+    pub fn record_rejection(&self, group: &str, instance: Option<&str>, topics: &[impl AsRef<str>], error: &ApiError) {
         let duplicate = match (error.reason, instance) {
             (Some(Reason::InstanceFenced), Some(instance)) => Some(instance),
             (
@@ -43,7 +46,12 @@ impl Session {
             _ => return,
         };
         let client = (self.caller.source().client, self.caller.address.as_str());
-        let rejection = Rejection::new(client, duplicate, &error.message);
+        let existing = topics.iter().take(REJECTED_TOPICS_MAX);
+        let existing = existing.filter(|name| self.node.directory.by_name(name.as_ref()).is_some());
+        let rejection = Rejection {
+            topics: existing.map(|name| name.as_ref().into()).collect(),
+            ..Rejection::new(client, duplicate, &error.message)
+        };
         self.node
             .groups
             .histories
@@ -110,6 +118,10 @@ impl Session {
             ClassicRequest::Leave(_) => (None, false),
         };
         let instance = member.and_then(|member| member.instance.clone());
+        let topics = match &question {
+            ClassicRequest::Join(join) => Vec::from_iter(join.topics.iter().take(REJECTED_TOPICS_MAX).cloned()),
+            _ => Vec::new(),
+        };
         let _claim = match is_join {
             true => self.claim_unless_known(&handle, group).await?,
             false => None,
@@ -124,7 +136,7 @@ impl Session {
             GroupResponse::Failed(error) => {
                 let error = convert::error(&error);
                 if is_join || error.reason == Some(Reason::InstanceFenced) {
-                    self.record_rejection(group, instance.as_deref(), &error);
+                    self.record_rejection(group, instance.as_deref(), &topics, &error);
                 }
                 Err(error)
             }

@@ -186,9 +186,8 @@ pub(in crate::kafka) async fn heartbeat(
             client.members().remove(&name);
             if request.member_epoch == JOIN_EPOCH {
                 let instance = request.instance_id.as_deref();
-                client
-                    .session
-                    .record_rejection(&request.group_id, instance, &cause);
+                let topics = request.subscribed_topic_names.as_deref().unwrap_or_default();
+                (client.session).record_rejection(&request.group_id, instance, topics, &cause);
             }
         }
         let code = match cause.reason {

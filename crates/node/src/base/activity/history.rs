@@ -40,6 +40,8 @@ pub(crate) struct Rejection {
     /// The instance ID, if another client has it.
     pub(crate) duplicate: Option<String>,
     pub(crate) message: String,
+    /// The first few topics that the client wanted to read, if they are known.
+    pub(crate) topics: Vec<Arc<str>>,
 }
 
 impl Rejection {
@@ -50,6 +52,7 @@ impl Rejection {
             address: client.1.to_owned(),
             duplicate: duplicate.map(excerpt),
             message: excerpt(message),
+            topics: Vec::new(),
         }
     }
 }
