@@ -94,9 +94,9 @@ fn pairs(text: &mut Text, found: &CurrentSample) {
     let mut samples = text.metric(&PAIR_LAG_SECONDS);
     for group in &groups {
         for pair in &group.offsets {
-            if let Some(lag) = &pair.lag {
+            if let Some(seconds) = pair.lag.and_then(|lag| lag.seconds) {
                 let labels = [&*group.id, &*pair.topic, pair.number.as_str()];
-                samples.add(&labels, lag.seconds);
+                samples.add(&labels, seconds);
             }
         }
     }

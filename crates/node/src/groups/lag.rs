@@ -35,8 +35,8 @@ const STALE_AFTER: Duration = Duration::from_secs(15);
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Lag {
     pub(crate) records: i64,
-    /// Age of the oldest uncommitted record, or 0.
-    pub(crate) seconds: f64,
+    /// Age of the oldest uncommitted record, or 0. `None` if the store does not provide it.
+    pub(crate) seconds: Option<f64>,
 }
 
 /// A group's committed offset for one partition.
@@ -45,8 +45,9 @@ pub(crate) struct PartitionOffset {
     pub(crate) topic: Arc<str>,
     pub(crate) number: String,
     pub(crate) committed: i64,
-    /// `None` if the leader did not respond.
+    /// `None` if the leader did not respond, or the offset is beyond the end.
     pub(crate) lag: Option<Lag>,
+    is_beyond_end: bool,
 }
 
 /// The metrics of one consumer group.
@@ -59,15 +60,22 @@ pub(crate) struct GroupMetrics {
 }
 
 impl GroupMetrics {
+    /// The partitions of the totals. An offset beyond the end must not hide the lag of the others.
+    fn counted(&self) -> impl Iterator<Item = &PartitionOffset> {
+        let mut known = self.offsets.iter().filter_map(|pair| pair.lag);
+        let has_lag = known.any(|lag| lag.records > 0);
+        (self.offsets.iter()).filter(move |pair| !(has_lag && pair.is_beyond_end))
+    }
+
     /// Total lag over all partitions, or `None` if any partition's lag is unknown.
     pub(crate) fn lag_records(&self) -> Option<i64> {
-        let records = self.offsets.iter().map(|pair| Some(pair.lag?.records));
+        let records = self.counted().map(|pair| Some(pair.lag?.records));
         records.sum()
     }
 
     /// The largest time lag of any partition, or `None` if any partition's lag is unknown.
     pub(crate) fn lag_seconds(&self) -> Option<f64> {
-        let mut seconds = self.offsets.iter().map(|pair| Some(pair.lag?.seconds));
+        let mut seconds = self.counted().map(|pair| pair.lag?.seconds);
         seconds.try_fold(0.0, |max: f64, seconds| Some(max.max(seconds?)))
     }
 }
@@ -303,16 +311,16 @@ async fn collect_group_metrics(
             };
             // An offset beyond the end says nothing about what was read.
             let position = response.and_then(Result::ok);
-            let position = position.filter(|position| *committed <= position.end);
+            let is_beyond_end = position.is_some_and(|position| *committed > position.end);
             pairs.push(PartitionOffset {
                 topic,
                 number: tp.partition.to_string(),
                 committed: *committed,
-                lag: position.and_then(|position| {
-                    let records = position.unread;
-                    let seconds = position.age_of_backlog(records)? as f64 / 1000.0;
-                    Some(Lag { records, seconds })
+                lag: position.filter(|_| !is_beyond_end).map(|position| Lag {
+                    records: position.unread,
+                    seconds: (position.age_of_backlog(position.unread)).map(|ms| ms as f64 / 1000.0),
                 }),
+                is_beyond_end,
             });
         }
         GroupMetrics {
@@ -334,13 +342,23 @@ mod tests {
             topic: "t".into(),
             number: "0".to_owned(),
             committed: 3,
-            lag: lag.map(|(records, seconds)| Lag { records, seconds }),
+            lag: lag.map(|(records, seconds)| Lag { records, seconds: Some(seconds) }),
+            is_beyond_end: false,
         };
         GroupMetrics {
             id: "g".into(),
             members: 1,
             rebalances: 0,
             offsets: lags.iter().map(pair).collect(),
+        }
+    }
+
+    #[test]
+    fn an_offset_beyond_the_end_hides_no_lag_and_proves_none() {
+        for (records, total) in [(3, Some(3)), (0, None)] {
+            let mut group = group_metrics(&[Some((records, 1.0)), None]);
+            group.offsets[1].is_beyond_end = true;
+            assert_eq!(group.lag_records(), total);
         }
     }
 

@@ -232,9 +232,9 @@ metrics! {
 
     // Consumer groups.
     GROUP_LAG_RECORDS: Gauge "timberline_group_lag_records" ["group"] Broker ("`metrics.groups_max`")
-        "Consumer lag in records, summed over partitions with a committed offset. A large value may include transaction markers, aborted records and compacted offsets. Reported by the coordinator; omitted while a partition leader does not respond.";
+        "Consumer lag in records, summed over partitions with a committed offset. A large value may include transaction markers, aborted records and compacted offsets. Reported by the coordinator; omitted while a partition leader does not respond. A partition whose offset is beyond the end is left out, and the series is omitted if no other partition lags.";
     GROUP_LAG_SECONDS: Gauge "timberline_group_lag_seconds" ["group"] Broker ("`metrics.groups_max`")
-        "Time since the oldest record that the group has not committed was appended, by the leader's clock; 0 if only transaction markers and aborted records remain. Reported by the coordinator; omitted while a partition leader does not respond.";
+        "Time since the oldest record that the group has not committed was appended, by the leader's clock; 0 if only transaction markers and aborted records remain. Reported by the coordinator; omitted with `timberline_group_lag_records`, and while the store does not provide that record.";
     GROUP_MEMBERS: Gauge "timberline_group_members" ["group"] Broker ("`metrics.groups_max`")
         "Members of the group. Reported by the coordinator.";
     GROUP_REBALANCES: Counter "timberline_group_rebalances_total" ["group"] Broker ("`metrics.groups_max`")
