@@ -205,6 +205,13 @@ impl Failure {
         if let Some(next) = &self.next {
             text.push_str(&format!("\n  next: {next}"));
         }
+        // Only the message itself may break lines, not a name that it quotes.
+        let arguments = std::env::args_os().filter_map(|argument| argument.into_string().ok());
+        for argument in arguments.filter(|argument| argument.trim().contains('\n')) {
+            let value = argument.split_once('=').filter(|_| argument.starts_with("--"));
+            let value = value.map_or(argument.as_str(), |(_, value)| value);
+            text = text.replace(value, &crate::output::printable(value));
+        }
         // Ignore a closed standard error.
         let _ = writeln!(io::stderr(), "{}", crate::output::printable_lines(&text));
         ExitCode::from(self.code)
