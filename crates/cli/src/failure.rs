@@ -208,12 +208,14 @@ impl Failure {
         // Only the message itself may break lines, not a name that it quotes.
         let arguments = std::env::args_os().filter_map(|argument| argument.into_string().ok());
         for argument in arguments.filter(|argument| argument.trim().contains('\n')) {
-            let value = argument.split_once('=').filter(|_| argument.starts_with("--"));
+            let value = argument
+                .split_once('=')
+                .filter(|_| argument.starts_with("--"));
             let value = value.map_or(argument.as_str(), |(_, value)| value);
-            text = text.replace(value, &crate::output::printable(value));
+            text = text.replace(value, &crate::terminal::printable(value));
         }
         // Ignore a closed standard error.
-        let _ = writeln!(io::stderr(), "{}", crate::output::printable_lines(&text));
+        let _ = writeln!(io::stderr(), "{}", crate::terminal::printable_lines(&text));
         ExitCode::from(self.code)
     }
 

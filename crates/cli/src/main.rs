@@ -47,6 +47,7 @@ mod runtime;
 mod server;
 mod signals;
 mod telemetry;
+mod terminal;
 mod topic;
 mod transaction;
 mod unclean_recovery;

@@ -10,6 +10,8 @@ use comfy_table::{CellAlignment, Table, presets};
 use serde_json::Value;
 
 use crate::failure::Failure;
+use crate::terminal::is_unsafe;
+pub(crate) use crate::terminal::{printable, printable_lines};
 
 /// The output format selected with `-o`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -63,16 +65,6 @@ pub(crate) fn print(
     })
 }
 
-/// Whether a character can control the terminal, or reorder the text around it.
-fn is_unsafe(character: char) -> bool {
-    character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-}
-
-/// Like [`printable`], but keeps line breaks.
-pub(crate) fn printable_lines(text: &str) -> String {
-    text.replace(|c| c != '\n' && is_unsafe(c), "\u{fffd}")
-}
-
 /// Escapes the characters that JSON permits in strings, but a terminal interprets.
 fn escaped(json: &str) -> String {
     json.chars()
@@ -91,11 +83,6 @@ pub(crate) fn print_text(text: &str) -> Result<(), Failure> {
     out.write_all(text.as_bytes())?;
     out.flush()?;
     Ok(())
-}
-
-/// Replaces control characters, so that text from other clients cannot control the terminal.
-pub(crate) fn printable(text: &str) -> String {
-    text.replace(is_unsafe, "\u{fffd}")
 }
 
 fn pretty(value: &Value) -> String {
