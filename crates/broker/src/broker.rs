@@ -241,9 +241,12 @@ impl RunningBroker {
         let lifecycle = self.node.lifecycle();
         lifecycle.enter(Phase::HandingOver);
         self.health.update().await;
-        components.running.resign().await;
+        let waited = components.running.resign().await;
         lifecycle.enter(Phase::Draining);
         let grace = self.node.config().shutdown.drain_timeout.duration();
+        let grace = grace
+            .saturating_sub(waited)
+            .max(grace.min(CLOSE_GRACE_PERIOD));
         if tokio::time::timeout(grace, lifecycle.idle()).await.is_err() {
             tracing::warn!("streams are still open, closing them");
         }

@@ -69,7 +69,8 @@ fn main() -> ExitCode {
     clap_complete::CompleteEnv::with_factory(cli::Cli::command)
         .var(complete::VARIABLE)
         .complete();
-    match kafka_scripts::run().unwrap_or_else(|| run(cli::Cli::read().command)) {
+    let special = kafka_scripts::run().or_else(queue::supervise);
+    match special.unwrap_or_else(|| run(cli::Cli::read().command)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }

@@ -1,29 +1,36 @@
 //! `timberline queue`: job queues with retries and dead letters.
 //!
 //! `settings` creates and configures queues, `show` lists and describes them, and `work` runs a
-//! worker. This module resets, redrives and deletes them.
+//! worker with the help of `command`. `records` handles single records, and `redrive` dead letters. This
+//! module resets and deletes queues.
 
+mod command;
+mod records;
+mod redrive;
 mod settings;
 mod show;
 mod work;
 
 use std::collections::BTreeSet;
+use std::io::Write;
 
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 use serde_json::json;
 use timberline_client::{
-    Admin, ConfigChange, ConfigSource, Error, MissingOriginal, PointChoice, Reason, ResetTarget,
+    Admin, ConfigChange, ConfigSource, Error, PointChoice, Reason, ResetTarget,
 };
 
+pub(crate) use self::command::supervise;
+pub(crate) use self::settings::warn_of_ordered_queues;
 use crate::backup::positions;
 use crate::complete::{queues, topics};
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::group::print_reset;
-use crate::output::{print, printable};
-use crate::values::{From, count, parse_from, parse_point};
+use crate::output::print;
+use crate::values::{From, parse_from, parse_point};
 
 /// Create, work on and inspect job queues (Kafka's share groups).
 ///
@@ -49,31 +56,12 @@ enum QueueCommand {
     Work(work::WorkArgs),
     List(show::ListArgs),
     Describe(show::DescribeArgs),
-    Redrive(RedriveArgs),
+    Records(records::ListArgs),
+    Retry(records::RetryArgs),
+    Discard(records::DiscardArgs),
+    Redrive(redrive::RedriveArgs),
     Reset(ResetArgs),
     Delete(DeleteArgs),
-}
-
-/// Return the dead letters to the queue, with no attempts used.
-///
-/// The original records are delivered again, to this queue only. The dead-letter topic is
-/// unchanged, and the next redrive begins after the dead letters that this one has handled. It
-/// stops at a dead letter whose original retention or compaction has deleted.
-#[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  timberline queue redrive emails\n  timberline queue redrive emails --republish"
-)]
-struct RedriveArgs {
-    #[arg(add = ArgValueCandidates::new(queues))]
-    queue: String,
-    /// If an original is gone, append its copy to the topic, where every group reads it.
-    #[arg(long)]
-    republish: bool,
-    /// If an original is gone, skip its dead letter.
-    #[arg(long, conflicts_with = "republish")]
-    skip_missing: bool,
-    #[command(flatten)]
-    common: AdminArgs,
 }
 
 /// Set a queue's position, and forget its attempts. The queue must have no workers.
@@ -135,7 +123,10 @@ pub(crate) async fn run(args: QueueArgs) -> Result<(), Failure> {
         QueueCommand::Work(args) => Box::pin(work::work(args)).await,
         QueueCommand::List(args) => show::list(args).await,
         QueueCommand::Describe(args) => show::describe(args).await,
-        QueueCommand::Redrive(args) => redrive(args).await,
+        QueueCommand::Records(args) => records::list(args).await,
+        QueueCommand::Retry(args) => records::retry(args).await,
+        QueueCommand::Discard(args) => records::discard(args).await,
+        QueueCommand::Redrive(args) => redrive::redrive(args).await,
         QueueCommand::Reset(args) => reset(args).await,
         QueueCommand::Delete(args) => delete(args).await,
     }
@@ -159,6 +150,14 @@ fn failure(error: Error) -> Failure {
     Failure::from(error).next(next)
 }
 
+fn warn(message: &str) {
+    let _ = writeln!(
+        std::io::stderr(),
+        "warning: {}",
+        crate::output::printable(message)
+    );
+}
+
 /// The given topics, or else those that the queue has read.
 async fn topics_of(admin: &Admin, queue: &str, given: Vec<String>) -> Result<Vec<String>, Failure> {
     if !given.is_empty() {
@@ -178,45 +177,6 @@ async fn topics_of(admin: &Admin, queue: &str, given: Vec<String>) -> Result<Vec
             .next("Specify them with --topic."));
     }
     Ok(topics.into_iter().collect())
-}
-
-async fn redrive(args: RedriveArgs) -> Result<(), Failure> {
-    let missing = match (args.republish, args.skip_missing) {
-        (true, _) => MissingOriginal::Republish,
-        (_, true) => MissingOriginal::Skip,
-        _ => MissingOriginal::Stop,
-    };
-    let admin = args.common.admin().await?;
-    let done = admin
-        .redrive_queue(&args.queue, missing)
-        .await
-        .map_err(failure)?;
-    let value = json!({
-        "queue": args.queue,
-        "reopened": done.reopened,
-        "republished": done.republished,
-        "skipped": done.skipped,
-        "stopped": done.stopped,
-    });
-    print(args.common.output, &value, || {
-        let mut text = format!(
-            "returned {} to queue {}",
-            count(done.reopened + done.republished, "record"),
-            args.queue
-        );
-        if done.republished > 0 {
-            text += &format!(", {} by republishing", done.republished);
-        }
-        if done.skipped > 0 {
-            text += &format!("; skipped {}", done.skipped);
-        }
-        text + "\n"
-    })?;
-    match done.stopped.first() {
-        None => Ok(()),
-        Some(cause) => Err(Failure::failed(format!("the redrive stopped: {}", printable(cause)))
-            .next("Continue with --republish to append the dead letter's copy to the topic, or with --skip-missing.")),
-    }
 }
 
 async fn reset(args: ResetArgs) -> Result<(), Failure> {

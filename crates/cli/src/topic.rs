@@ -488,6 +488,7 @@ async fn add_partitions(args: AddPartitionsArgs) -> Result<(), Failure> {
     let info = admin
         .add_partitions(&args.topic, args.total, args.dry_run)
         .await?;
+    crate::queue::warn_of_ordered_queues(&admin, &args.topic).await;
     print(args.common.output, &topic_value(&info), || {
         let has = if args.dry_run { "would have" } else { "has" };
         format!("{} {has} {}\n", args.topic, count(args.total, "partition"))

@@ -119,6 +119,12 @@ pub(crate) fn parse_from(text: &str) -> Result<From, String> {
     parse_time(text, SystemTime::now()).map(From::Time)
 }
 
+/// Parses a TIME into milliseconds since the Unix epoch.
+pub(crate) fn parse_instant(text: &str) -> Result<i64, String> {
+    let time = parse_time(text, SystemTime::now());
+    time.map_err(|error| error.replace("beginning, end, an offset, ", ""))
+}
+
 /// Parses the number of a restore point, or a TIME.
 pub(crate) fn parse_point(text: &str) -> Result<PointChoice, String> {
     /// Higher numbers are Unix times.

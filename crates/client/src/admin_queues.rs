@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
 use crate::admin::{Admin, request_id};
@@ -15,6 +15,8 @@ use crate::types::{ConfigChange, ConfigEntry};
 
 /// The feature level required for queues.
 pub const QUEUES_LEVEL: u32 = timberline_proto::levels::QUEUES_LEVEL;
+/// The feature level required for discarding records and for selective redrives.
+pub const QUEUE_OPERATIONS_LEVEL: u32 = timberline_proto::levels::QUEUE_OPERATIONS_LEVEL;
 /// The setting that names a queue's dead-letter topic.
 pub const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
 
@@ -26,6 +28,22 @@ pub struct QueueList {
     pub groups: Vec<String>,
     /// Errors of coordinators that did not respond. Their queues are missing.
     pub errors: Vec<ApiError>,
+    /// The same queues as `groups`, with details.
+    pub queues: Vec<QueueSummary>,
+}
+
+/// A queue in a listing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueueSummary {
+    /// The group ID.
+    pub group: String,
+    /// The first 100 of its topics.
+    pub topics: Vec<String>,
+    /// Whether it delivers the records of a key in order.
+    pub is_ordered: bool,
+    /// The queues through which its dead letters return to it, beginning with itself.
+    pub dead_letter_loop: Vec<String>,
 }
 
 /// A queue's workers and progress.
@@ -40,6 +58,10 @@ pub struct QueueDescription {
     pub members: Vec<QueueMember>,
     /// The partitions that have a start offset, ordered by topic.
     pub partitions: Vec<QueuePartition>,
+    /// The dead letters that no redrive has handled, if that is known.
+    pub awaiting_redrive: Option<i64>,
+    /// Whether others use the dead-letter topic, so that `awaiting_redrive` is an upper bound.
+    pub shares_dead_letter_topic: bool,
 }
 
 /// A Kafka client in a share group.
@@ -88,6 +110,8 @@ pub struct QueuePartition {
     pub lost: i64,
     /// Offsets without a deliverable record, such as transaction markers.
     pub skipped: i64,
+    /// Records that an operator has discarded.
+    pub discarded: i64,
     /// The limit that holds back records: `locks`, `unfinished`, `memory` or `key_order`.
     pub limit: Option<String>,
     /// Why the leader cannot read records or copy dead letters.
@@ -117,38 +141,12 @@ impl From<v1::QueuePartition> for QueuePartition {
             dropped: totals.dropped,
             lost: totals.lost,
             skipped: totals.skipped,
+            discarded: totals.discarded,
             limit: non_empty(partition.limit),
             problem: non_empty(partition.problem),
             error: partition.error.as_ref().map(ApiError::from_item),
         }
     }
-}
-
-/// What a redrive does with a dead letter whose original is no longer in its topic.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum MissingOriginal {
-    /// Stops before it.
-    #[default]
-    Stop,
-    /// Appends the copy to the source topic, where every group reads it.
-    Republish,
-    /// Counts it and continues.
-    Skip,
-}
-
-/// The result of a redrive.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Redrive {
-    /// Originals that were made available again.
-    pub reopened: i64,
-    /// Copies that were appended in place of missing originals.
-    pub republished: i64,
-    /// Dead letters that were skipped because their originals are missing.
-    pub skipped: i64,
-    /// For each partition of the dead-letter topic in which the redrive stopped, the reason.
-    pub stopped: Vec<String>,
 }
 
 /// Calls a method of the queue service with retries.
@@ -161,6 +159,7 @@ macro_rules! call {
         })
     }};
 }
+pub(crate) use call;
 
 impl Admin {
     /// Lists the queues.
@@ -177,9 +176,15 @@ impl Admin {
             Ok(QueueList {
                 groups: listed
                     .queues
-                    .into_iter()
-                    .map(|queue| queue.group_id)
+                    .iter()
+                    .map(|queue| queue.group_id.clone())
                     .collect(),
+                queues: Vec::from_iter(listed.queues.into_iter().map(|queue| QueueSummary {
+                    group: queue.group_id,
+                    topics: queue.topics,
+                    is_ordered: queue.is_ordered,
+                    dead_letter_loop: queue.dead_letter_loop,
+                })),
                 errors: listed.errors.iter().map(ApiError::from_item).collect(),
             })
         })
@@ -206,6 +211,8 @@ impl Admin {
                 group: queue.group_id,
                 workers: queue.workers.unsigned_abs(),
                 members: members.collect(),
+                awaiting_redrive: queue.awaiting_redrive,
+                shares_dead_letter_topic: queue.shares_dead_letter_topic,
                 partitions: queue.partitions.into_iter().map(Into::into).collect(),
             })
         })
@@ -316,64 +323,6 @@ impl Admin {
             call!(self, "DeleteQueue", delete_queue, request)
                 .await
                 .map(drop)
-        })
-    }
-
-    /// Returns the dead letters that have not been redriven yet to the queue, with no attempts
-    /// used. Other groups do not see them again.
-    ///
-    /// Cancel-safe: the next redrive continues, and repeats at most a thousand records.
-    ///
-    /// # Errors
-    /// `INVALID_CONFIG` without a dead-letter topic, `UNKNOWN_GROUP`, `PERMISSION_DENIED`;
-    /// `GROUP_FULL` if the workers must catch up first.
-    pub fn redrive_queue<'a>(
-        &'a self,
-        group: &'a str,
-        missing: MissingOriginal,
-    ) -> BoxFuture<'a, Result<Redrive>> {
-        Box::pin(async move {
-            let config = self.describe_queue_config(group).await?;
-            let topic = config
-                .iter()
-                .find(|entry| entry.key == DEAD_LETTER_TOPIC && !entry.value.is_empty());
-            let Some(topic) = topic else {
-                self.describe_queue(group).await?;
-                return Err(ApiError::new(
-                    Reason::InvalidConfig,
-                    "the queue has no dead-letter topic",
-                )
-                .into());
-            };
-            let missing = match missing {
-                MissingOriginal::Stop => v1::MissingOriginal::Stop,
-                MissingOriginal::Republish => v1::MissingOriginal::Republish,
-                MissingOriginal::Skip => v1::MissingOriginal::Skip,
-            };
-            let mut total = Redrive::default();
-            for partition in &self.client.fetch_topic(&topic.value).await?.info.partitions {
-                let mut request = v1::RedriveQueueRequest {
-                    group_id: group.to_owned(),
-                    partition: partition.partition,
-                    end_offset: None,
-                    missing: missing.into(),
-                };
-                loop {
-                    let page = call!(self, "RedriveQueue", redrive_queue, request.clone()).await?;
-                    total.reopened += page.reopened;
-                    total.republished += page.republished;
-                    total.skipped += page.skipped;
-                    request.end_offset = Some(page.end_offset);
-                    if !page.stopped.is_empty() {
-                        total.stopped.push(page.stopped);
-                        break;
-                    }
-                    if page.next_offset >= page.end_offset {
-                        break;
-                    }
-                }
-            }
-            Ok(total)
         })
     }
 }

@@ -39,7 +39,9 @@ mod admin_explain;
 mod admin_groups;
 mod admin_health;
 mod admin_logs;
+mod admin_queue_records;
 mod admin_queues;
+mod admin_redrive;
 mod admin_restore;
 mod admin_tier;
 mod admin_transactions;
@@ -85,10 +87,12 @@ pub use admin_backup::{
 pub use admin_explain::{AffectedPartition, GroupExplanation, GroupFinding};
 pub use admin_health::{ClusterHealth, HealthProblem, TaskState, TaskStatus};
 pub use admin_logs::COMPACTION_LEVEL;
+pub use admin_queue_records::{RecordAction, RecordFilter, RecordState, UnfinishedRecord};
 pub use admin_queues::{
-    DEAD_LETTER_TOPIC, MissingOriginal, QUEUES_LEVEL, QueueDescription, QueueList, QueueMember,
-    QueuePartition, Redrive,
+    DEAD_LETTER_TOPIC, QUEUE_OPERATIONS_LEVEL, QUEUES_LEVEL, QueueDescription, QueueList,
+    QueueMember, QueuePartition, QueueSummary,
 };
+pub use admin_redrive::{DeadLetter, MissingOriginal, Redrive, RedriveOptions};
 pub use admin_restore::{
     ClusterRestore, PlannedTopic, PointChoice, Restore, RestorePlan, RestoreRequest, RestoreStatus,
     Rollback, SavedPosition, SavedPositions, TopicRestore,

@@ -26,3 +26,7 @@ pub const STORE_LEVEL: u32 = 9;
 /// The feature level that records the state of restore points, keeps the points of an abandoned
 /// history, and permits rollbacks. Only an explicit command raises a cluster to it.
 pub const VERIFIED_BACKUP_LEVEL: u32 = 10;
+/// The feature level that keeps a queue's locks through planned leader changes, lets a queue follow a
+/// recreated topic, and permits discarding records and selective redrives. Only an explicit command
+/// raises a cluster to it.
+pub const QUEUE_OPERATIONS_LEVEL: u32 = 11;

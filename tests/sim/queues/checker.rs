@@ -7,14 +7,14 @@ use prost::Message;
 use timberline_proto::internal::{self as pb, DeliveryState, share_record::Change};
 use timberline_proto::v1;
 use timberline_state::machine::Now;
-use timberline_state::queues::delivery::{Outcome, WorkerId};
+use timberline_state::queues::delivery::{Intervention, Outcome, WorkerId};
 use timberline_state::queues::settings::QueueSettings;
 
 use super::{LOCK_MS, Slot};
 use crate::checker::{Check, ensure};
 
 /// The number of distinct events in [`Checker::coverage`].
-pub(super) const EVENTS: usize = 14;
+pub(super) const EVENTS: usize = 16;
 
 /// Identifies a load. Of two loads that both succeed in one term, either may be the later one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -62,8 +62,10 @@ struct Promise {
 #[derive(Default)]
 struct Record {
     was_accepted: bool,
-    /// It was rejected or delivered for the last time.
+    /// It was rejected, released for the last time, or alone with its worker in a final attempt.
     may_be_dead: bool,
+    was_discarded: bool,
+    was_retried: bool,
     promise: Option<Promise>,
     /// The committed outcome.
     outcome: Option<DeliveryState>,
@@ -73,6 +75,7 @@ struct Record {
     committed_copies: u32,
 }
 
+#[derive(Clone, Copy)]
 struct Lock {
     worker: WorkerId,
     attempt: u16,
@@ -83,6 +86,8 @@ pub(super) struct Checker {
     settings: Arc<QueueSettings>,
     records: BTreeMap<i64, Record>,
     locks: HashMap<(Load, i64), Lock>,
+    /// The locks that a planned leader change has promised to keep, with their leader.
+    handed_over: HashMap<i64, (Load, Lock)>,
     loaded_term: u64,
     has_clock_jumped: bool,
     /// The first violation that was found outside a fallible call.
@@ -96,6 +101,7 @@ impl Checker {
             settings,
             records: BTreeMap::new(),
             locks: HashMap::new(),
+            handed_over: HashMap::new(),
             loaded_term: 0,
             has_clock_jumped: false,
             violation: None,
@@ -119,6 +125,40 @@ impl Checker {
 
     pub(super) fn disconnected(&mut self, worker: WorkerId) {
         self.locks.retain(|_, lock| lock.worker != worker);
+        (self.handed_over).retain(|_, (_, lock)| lock.worker != worker);
+    }
+
+    pub(super) fn hand_over(&mut self, load: Load) {
+        let own = self.locks.iter().filter(|((of, _), _)| *of == load);
+        (self.handed_over).extend(own.map(|((_, offset), lock)| (*offset, (load, *lock))));
+        self.count("handovers");
+    }
+
+    pub(super) fn intervened(&mut self, offset: i64, intervention: Intervention) {
+        let record = self.records.entry(offset).or_default();
+        match intervention {
+            Intervention::Retry => record.was_retried = true,
+            Intervention::Discard => record.was_discarded = true,
+            Intervention::DeadLetter => record.may_be_dead = true,
+        }
+    }
+
+    /// Checks that each offset that the coordinator calls finished has been counted, once more for
+    /// every redrive.
+    pub(super) fn check_totals(&self, queue: &v1::QueuePartition) -> Check {
+        let totals = queue.totals.unwrap_or_default();
+        let counted = totals.accepted
+            + totals.dead_lettered
+            + totals.dropped
+            + totals.discarded
+            + totals.lost
+            + totals.skipped;
+        let redrives: u32 = self.records.values().map(|record| record.redrives).sum();
+        ensure!(
+            counted == queue.start_offset + queue.finished_ahead + i64::from(redrives),
+            "after {redrives} redrives, the totals do not match the finished offsets: {queue:?}"
+        );
+        Ok(())
     }
 
     pub(super) fn copied(&mut self, offsets: &[i64]) {
@@ -158,8 +198,17 @@ impl Checker {
             earlier.is_none_or(|lock| lock.until_ms <= now.mono_ms),
             "offset {offset} is locked twice"
         );
+        if let Some((from, kept)) = self.handed_over.get(&offset) {
+            ensure!(
+                load.term <= from.term || kept.until_ms <= now.mono_ms || self.has_clock_jumped,
+                "offset {offset} is delivered although its lock was handed over"
+            );
+        }
+        let mut others = self.locks.iter().filter(|((_, other), _)| *other != offset);
+        let is_alone =
+            !others.any(|(_, lock)| lock.worker == worker && lock.until_ms > now.mono_ms);
         let record = self.records.entry(offset).or_default();
-        record.may_be_dead |= attempt == self.settings.delivery_limit;
+        record.may_be_dead |= is_alone && attempt == self.settings.delivery_limit;
         let binds = |promise: &Promise| promise.load == load || promise.load.term < load.term;
         if let Some(promise) = record.promise.filter(binds) {
             ensure!(
@@ -172,6 +221,7 @@ impl Checker {
             );
             ensure!(
                 now.mono_ms >= promise.not_before_ms
+                    || record.was_retried
                     || self.has_clock_jumped && promise.load != load,
                 "offset {offset} is delivered during its back-off"
             );
@@ -245,9 +295,14 @@ impl Checker {
         }
         let attempt = lock.attempt;
         self.locks.remove(&key);
+        self.handed_over.remove(&offset);
         let record = self.records.entry(offset).or_default();
         record.was_accepted |= sent.outcome == Outcome::Accept;
-        record.may_be_dead |= matches!(sent.outcome, Outcome::Reject(_));
+        record.may_be_dead |= match sent.outcome {
+            Outcome::Reject(_) => true,
+            Outcome::Release(_) => attempt == self.settings.delivery_limit,
+            _ => false,
+        };
         Ok(Some(Acknowledgement {
             attempt,
             at_ms: now.mono_ms,
@@ -302,7 +357,7 @@ impl Checker {
     fn apply(&mut self, offset: i64, range: &pb::DeliveryRange) -> Check {
         let (record, state) = (self.records.entry(offset).or_default(), range.state());
         let (event, is_justified) = match state {
-            DeliveryState::Available if range.deliveries == 0 => {
+            DeliveryState::Available if range.deliveries == 0 && record.outcome.is_some() => {
                 (record.outcome, record.promise) = (None, None);
                 record.redrives += 1;
                 self.count("redrives");
@@ -321,6 +376,7 @@ impl Checker {
                 "dropped",
                 record.may_be_dead && self.settings.dead_letter_topic.is_none(),
             ),
+            DeliveryState::Discarded => ("discarded", record.was_discarded),
             // These two are checked against the log at the end.
             DeliveryState::Lost => ("lost", true),
             DeliveryState::Skipped => ("skipped", true),
@@ -335,7 +391,7 @@ impl Checker {
     /// Checks that every offset has finished, and is counted once.
     pub(super) fn finish(&self, log: &[Slot], log_start: i64, queue: &v1::QueuePartition) -> Check {
         self.violation.clone().map_or(Ok(()), Err)?;
-        let (unseen, mut expected) = (Record::default(), 0);
+        let unseen = Record::default();
         for (offset, slot) in (0..).zip(log) {
             let record = self.records.get(&offset).unwrap_or(&unseen);
             let is_justified = match record.outcome {
@@ -351,16 +407,12 @@ impl Checker {
                 record.copies,
                 record.committed_copies
             );
-            expected += 1 + i64::from(record.redrives);
         }
-        let totals = queue.totals.unwrap_or_default();
-        let counted =
-            totals.accepted + totals.dead_lettered + totals.dropped + totals.lost + totals.skipped;
         ensure!(
-            counted == expected && queue.start_offset == log.len() as i64,
-            "{expected} outcomes of {} offsets are described as {queue:?}",
+            queue.start_offset == log.len() as i64,
+            "{} offsets are described as {queue:?}",
             log.len()
         );
-        Ok(())
+        self.check_totals(queue)
     }
 }

@@ -77,6 +77,13 @@ impl World {
                 self.send(Message::Reply(caller, reply));
             }
         }
+        if self.coordinator.uncommitted.is_empty()
+            && self.rng.chance(5)
+            && !self.coordinator.state.is_empty()
+        {
+            let described = self.coordinator.describe(self.now());
+            self.checker.check_totals(&described)?;
+        }
         Ok(())
     }
 

@@ -5,12 +5,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use timberline_proto::internal::{self as pb, queue_command::Kind};
-use timberline_state::queues::delivery::{DeadLetterStep, Delivery, Found, Log};
+use timberline_state::queues::delivery::{DeadLetterStep, Delivery, Found, Intervention, Log};
 
 use super::checker::{Acknowledgement, Load};
 use super::coordinator::command;
 use super::{Caller, Message, Slot, World};
-use crate::checker::Check;
+use crate::checker::{Check, ensure};
 
 const TOPIC_ID: &[u8] = &[7; 16];
 /// The number of offsets that are read at once.
@@ -30,6 +30,8 @@ pub(super) struct Leader {
     append_due_ms: u64,
     /// The producer ID and the next sequence number for dead letters.
     producer: Option<(i64, i32)>,
+    /// The barrier after which the leadership moves as planned.
+    handover: Option<u64>,
     /// Acknowledgements with the barriers that confirm them.
     pub(super) unconfirmed: Vec<(u64, Acknowledgement)>,
 }
@@ -73,6 +75,7 @@ impl World {
             request_due_ms: 0,
             append_due_ms: 0,
             producer: None,
+            handover: None,
             unconfirmed: Vec::new(),
         }));
     }
@@ -116,6 +119,48 @@ impl World {
         }
     }
 
+    pub(super) fn plan_leader_change(&mut self) {
+        let now = self.now();
+        if let Some(leader) = self.current_leader()
+            && let Some(delivery) = &mut leader.delivery
+        {
+            delivery.is_paused = true;
+            delivery.store_locks(now, |_| true);
+            leader.handover = Some(delivery.barrier());
+        }
+    }
+
+    /// Checks that every unfinished offset is in exactly one state, and changes one as an operator.
+    pub(super) fn intervene(&mut self) -> Check {
+        let all = [
+            Intervention::Retry,
+            Intervention::Discard,
+            Intervention::DeadLetter,
+        ];
+        let intervention = self
+            .rng
+            .pick(&all[..2 + usize::from(self.settings.dead_letter_topic.is_some())]);
+        let (now, choice) = (self.now(), self.rng.below(20) as usize);
+        let leader = self.current_leader();
+        let Some(delivery) = leader.and_then(|leader| leader.delivery.as_mut()) else {
+            return Ok(());
+        };
+        let listed = delivery.list(0, usize::MAX, None).into_iter();
+        let listed = Vec::from_iter(listed.map(|at| at.offset).filter(|at| *at < delivery.end()));
+        let unfinished = (0..delivery.end()).filter(|at| delivery.has_unfinished(*at..at + 1));
+        let unfinished = Vec::from_iter(unfinished);
+        ensure!(
+            listed == unfinished,
+            "{unfinished:?} are listed as {listed:?}"
+        );
+        if let Some(&offset) = listed.get(choice)
+            && delivery.intervene(now, &[offset], intervention, false) == [Ok(())]
+        {
+            self.checker.intervened(offset, intervention);
+        }
+        Ok(())
+    }
+
     pub(super) fn step_leaders(&mut self) -> Check {
         if self.current_leader().is_none() {
             self.start_leader(self.term);
@@ -152,6 +197,15 @@ impl World {
         let committed = delivery.committed();
         let confirmed = (leader.unconfirmed).extract_if(.., |(barrier, _)| *barrier <= committed);
         confirmed.for_each(|(_, acknowledgement)| self.checker.confirmed(&acknowledgement));
+        if leader
+            .handover
+            .take_if(|barrier| *barrier <= committed)
+            .is_some()
+            && leader.load.term == self.term
+        {
+            self.checker.hand_over(leader.load);
+            self.term += 1;
+        }
     }
 
     fn forward(&mut self, index: usize, leader: &mut Leader) {

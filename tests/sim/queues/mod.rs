@@ -2,8 +2,8 @@
 //! coordinator on a modeled log, workers that misbehave, and a dead-letter topic.
 //!
 //! Messages are lost, duplicated and delayed. Deposed leaders keep serving their workers, the
-//! coordinator crashes, records are trimmed and compacted, and the wall clock jumps. Then the
-//! faults stop, and every record must finish.
+//! coordinator crashes, records are trimmed and compacted, the wall clock jumps, leaders hand over
+//! their locks, and an operator intervenes. Then the faults stop, and every record must finish.
 //!
 //! The actors are in `coordinator`, `leader` and `workers`. `checker` sees only deliveries,
 //! confirmations, the coordinator's committed records and the dead-letter topic.
@@ -195,7 +195,7 @@ impl World {
 
     fn inject_fault(&mut self) -> Check {
         let end = self.log.len() as u64;
-        match self.rng.weighted(&[30, 15, 25, 2, 8, 5, 15]) {
+        match self.rng.weighted(&[20, 15, 25, 2, 8, 5, 15, 10, 25]) {
             0 => self.term += 1,
             1 => self.crash_leader(),
             2 => self.crash_coordinator()?,
@@ -205,6 +205,8 @@ impl World {
                 self.skew_ms += self.rng.pick(&[-86_400_000, -500, 500, 86_400_000]);
                 self.checker.clock_jumped();
             }
+            7 => self.plan_leader_change(),
+            8 => self.intervene()?,
             _ => self.redrive(),
         }
         Ok(())

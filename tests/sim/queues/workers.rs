@@ -3,7 +3,9 @@
 
 use std::ops::Range;
 
-use timberline_state::queues::delivery::{Fetch, Holder, Outcome, Parting, WorkerId};
+use timberline_state::queues::delivery::{
+    Fetch, FinalAttempts, Holder, Outcome, Parting, WorkerId,
+};
 
 use super::checker::Acknowledgement;
 use super::leader::Cache;
@@ -73,12 +75,17 @@ impl World {
 
     fn fetch(&mut self, worker: &mut Worker, (index, id): (usize, WorkerId)) -> Check {
         let now = self.now();
-        let fetch = Fetch {
+        let mut fetch = Fetch {
             worker: id,
             token: self.rng.next(),
             max_records: self.rng.within(1, 8) as i64,
             completes_batches: worker.held.len() % 2 == 1,
-            takes_final_attempt: worker.held.is_empty(),
+            final_attempts: self.rng.pick(&[
+                FinalAttempts::Stop,
+                FinalAttempts::Skip,
+                FinalAttempts::Mix,
+                FinalAttempts::Isolate,
+            ]),
         };
         let Some(leader) = &mut self.leaders[index] else {
             return Ok(());
@@ -86,6 +93,13 @@ impl World {
         let Some(delivery) = &mut leader.delivery else {
             return Ok(());
         };
+        if fetch.final_attempts == FinalAttempts::Isolate && delivery.holdings(id).records > 0 {
+            fetch.final_attempts = FinalAttempts::Stop;
+        }
+        if delivery.holdings(id).has_isolated_attempt && self.rng.chance(90) {
+            return Ok(());
+        }
+        delivery.end_isolation(id);
         // The response may be full before the record limit is reached.
         let mut room = self.rng.within(1, 10) as i64;
         let admit = |offsets: Range<i64>| {

@@ -52,6 +52,9 @@ fn summary(queue: &DescribeQueueResponse) -> Value {
         "dead_lettered": total(|totals| totals.dead_lettered),
         "dropped": total(|totals| totals.dropped),
         "lost": total(|totals| totals.lost),
+        "discarded": total(|totals| totals.discarded),
+        "awaiting_redrive": queue.awaiting_redrive,
+        "shares_dead_letter_topic": queue.shares_dead_letter_topic,
     })
 }
 

@@ -290,32 +290,6 @@ impl List {
     }
 }
 
-/// Fetches a record that is too large for one call between brokers.
-async fn in_parts(
-    cluster: &Overview,
-    leader: i32,
-    fetch: v1::FetchOnceRequest,
-) -> Result<Option<v1::Record>, ApiError> {
-    let (mut encoded, mut total_bytes) = (Vec::new(), None);
-    loop {
-        let request = pb::RecordPartRequest {
-            fetch: Some(fetch.clone()),
-            start: encoded.len() as u64,
-        };
-        let response = cluster.call_at(leader, request, BROWSE_TIMEOUT).await?;
-        // Retention or compaction may remove the record meanwhile.
-        if response.part.is_empty()
-            || *total_bytes.get_or_insert(response.total_bytes) != response.total_bytes
-        {
-            return Ok(None);
-        }
-        encoded.extend_from_slice(&response.part);
-        if encoded.len() as u64 >= response.total_bytes {
-            return Ok(prost::Message::decode(encoded.as_slice()).ok());
-        }
-    }
-}
-
 /// Returns one whole record in the format of `timberline consume -o jsonl`.
 ///
 /// # Errors
@@ -337,7 +311,11 @@ pub(super) async fn export(
     let record = match cluster.call(request.clone()).await {
         Err(error) if error.reason == Some(Reason::NotLeader) => {
             match error.detail(timberline_proto::detail::LEADER_ID) {
-                Some(leader) => in_parts(cluster, leader, request).await?,
+                Some(leader) => {
+                    cluster
+                        .record_in_parts(leader, request, BROWSE_TIMEOUT)
+                        .await?
+                }
                 None => return Err(error),
             }
         }

@@ -202,6 +202,9 @@ service! {
     reset_queue(ResetQueueRequest) -> ResetOffsetsResponse;
     delete_queue(DeleteQueueRequest) -> DeleteQueueResponse;
     redrive_queue(RedriveQueueRequest) -> RedriveQueueResponse;
+    redrive_selection(RedriveSelectionRequest) -> RedriveQueueResponse;
+    list_queue_records(ListQueueRecordsRequest) -> ListQueueRecordsResponse;
+    alter_queue_records(AlterQueueRecordsRequest) -> AlterQueueRecordsResponse;
     {
         type ConsumeStream = ResponseStream<ConsumeResponse>;
 

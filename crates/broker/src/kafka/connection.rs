@@ -112,7 +112,7 @@ async fn read(
     responses: &mpsc::Sender<(Pending, ReceivePermit)>,
 ) -> Result<(), End> {
     loop {
-        let (frame, permit) = match frames.next(&client.expects_raw_sasl_token).await {
+        let (frame, permit) = match frames.next(client).await {
             Ok(frame) => frame,
             Err(End::OtherProtocol(why, last)) => {
                 // Rate-limit this log message, because monitoring tools may probe the port
@@ -306,16 +306,20 @@ impl Frames {
         }
     }
 
-    /// Reads the next frame, without its length prefix, and reserves its memory. `bare` allows a
-    /// raw SASL token, which may be shorter than a header.
-    async fn next(&mut self, bare: &AtomicBool) -> Result<(Bytes, ReceivePermit), End> {
+    /// Reads the next frame, without its length prefix, and reserves its memory. A raw SASL token
+    /// may be shorter than a header.
+    async fn next(&mut self, client: &Client) -> Result<(Bytes, ReceivePermit), End> {
         while self.buffered < LENGTH_PREFIX_BYTES {
             let read_timeout = match self.buffered {
                 0 => self.idle_timeout,
                 _ => self.stall_timeout,
             };
             let read = self.input.read(&mut self.read_ahead[self.buffered..]);
-            self.buffered += bytes_read(timeout(read_timeout, read).await)?;
+            match timeout(read_timeout, read).await {
+                // A queue's worker is silent while it processes its records.
+                Err(_) if self.buffered == 0 && client.share_sessions.holds_records() => {}
+                result => self.buffered += bytes_read(result)?,
+            }
         }
         let first = [
             self.read_ahead[0],
@@ -324,7 +328,8 @@ impl Frames {
             self.read_ahead[3],
         ];
         let length = usize::try_from(i32::from_be_bytes(first)).unwrap_or(usize::MAX);
-        let is_short = length < Head::FIXED && !bare.load(Ordering::Relaxed);
+        let is_short =
+            length < Head::FIXED && !client.expects_raw_sasl_token.load(Ordering::Relaxed);
         if is_short || length > self.largest {
             return Err(other_protocol(first));
         }

@@ -10,7 +10,7 @@ use timberline_client::{
     Reason, ResetTarget,
 };
 
-use super::failure;
+use super::{failure, warn};
 use crate::complete::{queues, topics};
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
@@ -24,6 +24,8 @@ const ORDERING: &str = "share.ordering";
 /// How long `create` waits for the leaders of a new topic, and the delay between its attempts.
 const LEADER_WAIT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a command about a topic waits for the list of queues.
+const LISTING_WAIT: Duration = Duration::from_secs(3);
 
 /// Flags for the common settings.
 #[derive(Debug, Args)]
@@ -145,6 +147,45 @@ pub(super) struct ConfigureArgs {
     common: AdminArgs,
 }
 
+/// Warns if the queue's failed records are dropped, or circulate forever.
+async fn warn_of_failures(admin: &Admin, queue: &str, entries: &[ConfigEntry]) {
+    if !(entries.iter()).any(|entry| entry.key == DEAD_LETTER_TOPIC && !entry.value.is_empty()) {
+        return warn(&format!(
+            "queue {queue} drops records that are rejected or run out of attempts; keep them with --dead-letters TOPIC"
+        ));
+    }
+    let listed = admin
+        .list_queues()
+        .await
+        .into_iter()
+        .flat_map(|listed| listed.queues);
+    let mut loops =
+        listed.filter(|summary| summary.group == queue && !summary.dead_letter_loop.is_empty());
+    if let Some(summary) = loops.next() {
+        let names = summary.dead_letter_loop.join(" -> ");
+        warn(&format!(
+            "dead letters return to their queue ({names} -> {queue}), so a record that always fails circulates forever"
+        ));
+    }
+}
+
+/// Warns that more partitions change the partitions of keys.
+pub(crate) async fn warn_of_ordered_queues(admin: &Admin, topic: &str) {
+    let listed = tokio::time::timeout(LISTING_WAIT, admin.list_queues()).await;
+    for queue in listed
+        .into_iter()
+        .flatten()
+        .flat_map(|listed| listed.queues)
+    {
+        if queue.is_ordered && queue.topics.iter().any(|name| name == topic) {
+            warn(&format!(
+                "queue {} orders {topic} by key within each partition. Keys move to other partitions, so new records can overtake unfinished ones; pause the producers until the queue has no lag",
+                queue.group
+            ));
+        }
+    }
+}
+
 /// Returns the topic if it had to be created.
 async fn ensure_topic(admin: &Admin, topic: &str) -> Result<Option<String>, Failure> {
     match admin.describe_topic(topic).await {
@@ -221,12 +262,13 @@ pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
     if args.topics.is_empty() {
         args.topics.push(queue.clone());
     }
-    if args
-        .settings
-        .dead_letters
-        .as_ref()
-        .is_some_and(|topic| args.topics.contains(topic))
-    {
+    let before = admin.describe_queue_config(queue).await.unwrap_or_default();
+    let configured = before.iter().find(|entry| entry.key == DEAD_LETTER_TOPIC);
+    let set = (args.settings.set.iter()).rfind(|(key, _)| key == DEAD_LETTER_TOPIC);
+    let dead_letters = (args.settings.dead_letters.as_ref())
+        .or(set.map(|(_, topic)| topic))
+        .or(configured.map(|entry| &entry.value));
+    if dead_letters.is_some_and(|topic| args.topics.contains(topic)) {
         return Err(Failure::usage(
             "a queue cannot read its own dead-letter topic",
         ));
@@ -262,6 +304,7 @@ pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
         start(&admin, queue, &targets).await?;
     }
     let entries = admin.describe_queue_config(queue).await?;
+    warn_of_failures(&admin, queue, &entries).await;
     let value = json!({
         "queue": queue,
         "created": known.is_none(),
@@ -298,6 +341,15 @@ pub(super) async fn configure(args: ConfigureArgs) -> Result<(), Failure> {
     }
     let created = args.settings.apply(&admin, queue, &args.unset).await?;
     let entries = admin.describe_queue_config(queue).await?;
+    let target = |entries: &[ConfigEntry]| {
+        entries
+            .iter()
+            .find(|entry| entry.key == DEAD_LETTER_TOPIC)
+            .cloned()
+    };
+    if target(&before) != target(&entries) {
+        warn_of_failures(&admin, queue, &entries).await;
+    }
     let is_missing = admin
         .describe_queue(queue)
         .await

@@ -97,6 +97,9 @@ fn queue_value(queue: &QueueDescription) -> Value {
         "dropped": sum(queue, |at| at.dropped),
         "lost": sum(queue, |at| at.lost),
         "skipped": sum(queue, |at| at.skipped),
+        "discarded": sum(queue, |at| at.discarded),
+        "awaiting_redrive": queue.awaiting_redrive,
+        "shares_dead_letter_topic": queue.shares_dead_letter_topic,
     })
 }
 
@@ -231,6 +234,7 @@ pub(super) async fn describe(args: DescribeArgs) -> Result<(), Failure> {
         );
         for (key, label) in [
             ("dropped", "dropped"),
+            ("discarded", "discarded"),
             ("lost", "lost to retention"),
             ("dead_letters_pending", "waiting to be dead-lettered"),
         ] {
@@ -239,6 +243,14 @@ pub(super) async fn describe(args: DescribeArgs) -> Result<(), Failure> {
             }
         }
         rows.push(("records", totals));
+        if let Some(count) = queue.awaiting_redrive.filter(|count| *count > 0) {
+            let bound = if queue.shares_dead_letter_topic {
+                "at most "
+            } else {
+                ""
+            };
+            rows.push(("to redrive", format!("{bound}{count}")));
+        }
         let mut text = format!("{}\n{}", key_values(&rows), partition_table(&queue));
         if args.common.output.is_wide() && !queue.members.is_empty() {
             let members = queue.members.iter().map(|member| {

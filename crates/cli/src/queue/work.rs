@@ -1,38 +1,52 @@
 //! `timberline queue work`: a worker that runs a command for each record.
 
-use std::ffi::{OsStr, OsString};
-use std::io::{Write, stderr, stdout};
-use std::os::unix::ffi::OsStrExt;
-use std::process::{ExitStatus, Stdio};
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::io::{self, Write, stderr, stdout};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::Args;
 use clap_complete::ArgValueCandidates;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use timberline_client::{QueueConsumer, QueueOptions, QueueRecord, Reason};
-use tokio::io::AsyncWriteExt;
-use tokio::process::Command;
+use timberline_client::{Client, QueueConsumer, QueueOptions, QueueRecord, Reason};
+use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::{failure, topics_of};
+use super::command::Runner;
+use super::{failure, topics_of, warn};
 use crate::complete::{queues, topics};
 use crate::connect::ClientArgs;
 use crate::failure::{Failure, cause_of};
-use crate::signals::Signals;
-use crate::values::parse_duration;
+use crate::signals::{Signals, listen_while_writing};
+use crate::values::{count, parse_duration};
 
 /// The exit code that rejects a record: `EX_DATAERR` of sysexits.h.
 const REJECT_CODE: i32 = 65;
-/// A longer key is not passed, because it could exceed the limit on the environment.
-const KEY_BYTES_MAX: usize = 32 << 10;
+/// The interval between checks that the cluster can be reached.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// A worker that is told twice to stop takes no longer than this to return its records.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Run a command for each record, with the value on its standard input.
 ///
 /// Exit code 0 accepts the record, 65 rejects it without further attempts, and any other result
-/// releases it for a retry. The lock is renewed while the command runs. Its environment has
-/// QUEUE_TOPIC, QUEUE_PARTITION, QUEUE_OFFSET, QUEUE_ATTEMPT and QUEUE_KEY. Without a command, each
-/// value is printed and accepted. Ctrl-C waits for running commands; a second one kills them.
+/// releases it for a retry. Without a command, each value is printed and accepted.
+///
+/// The command's environment has QUEUE_TOPIC, QUEUE_PARTITION, QUEUE_OFFSET, QUEUE_ATTEMPT and
+/// QUEUE_KEY. QUEUE_HEADERS has the headers as JSON, and each is also in a variable such as
+/// QUEUE_HEADER_CONTENT_TYPE. A key or header with a zero byte, or beyond 32 KiB, is omitted.
+///
+/// The lock is renewed while the command runs. The command is killed if the lock is lost or the
+/// worker dies. Ctrl-C waits for running commands; a second one kills them.
+///
+/// The worker fails if it reaches no broker within --request-timeout. With --idle or --count, it also
+/// fails if a record ran out of attempts and was dropped, or if a lock was lost or an outcome is not
+/// confirmed.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -74,145 +88,253 @@ async fn after(time: Option<Duration>) {
     }
 }
 
-/// Runs the command. Returns `None` if it exceeded its time.
+/// How the processing of a record ended.
+enum End {
+    Exited(ExitStatus),
+    TimedOut,
+    /// With the cause.
+    LockLost(String),
+}
+
+/// The results that make a run with --idle or --count fail.
+#[derive(Default)]
+struct Tally {
+    dropped: usize,
+    unconfirmed: usize,
+}
+
+/// A topic, a partition and an offset.
+type Position = (String, i32, i64);
+
+fn position(record: &QueueRecord) -> Position {
+    (record.topic.clone(), record.partition, record.offset)
+}
+
+/// Writes on another thread, so that a blocked pipe stops neither renewals nor signals.
+async fn write(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
+    spawn_blocking(work).await.map_err(io::Error::other)?
+}
+
+async fn print_value(value: Bytes) -> Result<ExitStatus, String> {
+    let printed = write(move || {
+        let mut output = stdout().lock();
+        output.write_all(&value)?;
+        output.write_all(b"\n").and_then(|()| output.flush())
+    });
+    let printed = printed.await.map(|()| ExitStatus::default());
+    printed.map_err(|error| format!("cannot write the output: {error}"))
+}
+
 async fn execute(
     args: &WorkArgs,
-    program: &OsStr,
+    runner: Option<&Runner>,
     record: &QueueRecord,
-) -> std::io::Result<Option<ExitStatus>> {
-    let mut command = Command::new(program);
-    command
-        .args(&args.command[1..])
-        .stdin(Stdio::piped())
-        .kill_on_drop(true);
-    // A group of its own keeps Ctrl-C from interrupting the command.
-    command.process_group(0).env_remove("QUEUE_KEY").envs([
-        ("QUEUE_TOPIC", record.topic.clone()),
-        ("QUEUE_PARTITION", record.partition.to_string()),
-        ("QUEUE_OFFSET", record.offset.to_string()),
-        ("QUEUE_ATTEMPT", record.delivery_count.to_string()),
-    ]);
-    let key = record
-        .key
-        .as_deref()
-        .filter(|key| key.len() <= KEY_BYTES_MAX && !key.contains(&0));
-    command.envs(key.map(|key| ("QUEUE_KEY", OsStr::from_bytes(key))));
-    let mut child = command.spawn()?;
-    let mut group = ProcessGroup(child.id());
-    let input = child.stdin.take();
-    let feed_and_renew = async {
-        let feed = async {
-            // The command need not read its input.
-            if let Some(mut input) = input {
-                let _ = input
-                    .write_all(record.value.as_deref().unwrap_or_default())
-                    .await;
-            }
-        };
-        let renew = async {
-            loop {
-                sleep(record.lock_duration / 3).await;
-                if record
-                    .renew()
-                    .await
-                    .is_err_and(|error| !error.is_retriable())
-                {
-                    return;
-                }
-            }
-        };
-        tokio::join!(feed, renew);
-        std::future::pending().await
+    superseded: oneshot::Receiver<()>,
+) -> Result<End, String> {
+    let Some(runner) = runner else {
+        // Output that has begun cannot be taken back.
+        return print_value(record.value.clone().unwrap_or_default())
+            .await
+            .map(End::Exited);
     };
     tokio::select! {
-        status = child.wait() => {
-            group.0 = None;
-            status.map(Some)
-        }
-        () = after(args.max_time) => Ok(None),
-        never = feed_and_renew => never,
+        biased;
+        Ok(()) = superseded => Ok(End::LockLost("the record was delivered again".to_owned())),
+        status = runner.run(record) => status.map(End::Exited),
+        () = after(args.max_time) => Ok(End::TimedOut),
+        error = record.keep_locked() => Ok(End::LockLost(cause_of(&error))),
     }
 }
 
-/// Kills a command and its descendants when dropped.
-struct ProcessGroup(Option<u32>);
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        use rustix::process::{Pid, Signal, kill_process_group};
-        if let Some(group) = self.0.and_then(|id| Pid::from_raw(id as i32)) {
-            let _ = kill_process_group(group, Signal::KILL);
-        }
+fn reason_of(status: ExitStatus) -> String {
+    match (status.code(), status.signal()) {
+        (Some(code), _) => format!("the command exited with code {code}"),
+        (_, signal) => format!("the command was killed by signal {}", signal.unwrap_or(0)),
     }
-}
-
-fn print_value(record: &QueueRecord) -> std::io::Result<()> {
-    let mut output = stdout().lock();
-    output.write_all(record.value.as_deref().unwrap_or_default())?;
-    output.write_all(b"\n").and_then(|()| output.flush())
 }
 
 /// # Errors
 /// The command cannot be started, or the output is closed. The record keeps its attempt.
-async fn process(args: &WorkArgs, record: QueueRecord) -> Result<(), Failure> {
+async fn process(
+    args: &WorkArgs,
+    runner: Option<&Runner>,
+    record: QueueRecord,
+    superseded: oneshot::Receiver<()>,
+) -> Result<Tally, Failure> {
     let name = format!(
         "{}/{} offset {}, attempt {}",
         record.topic, record.partition, record.offset, record.delivery_count
     );
-    let status = match args.command.first() {
-        Some(program) => execute(args, program, &record)
-            .await
-            .map_err(|error| format!("cannot run {program:?}: {error}")),
-        None => print_value(&record)
-            .map(|()| Some(ExitStatus::default()))
-            .map_err(|error| format!("cannot write the output: {error}")),
-    };
-    let (outcome, result) = match status {
+    let end = match execute(args, runner, &record, superseded).await {
+        Ok(end) => end,
         Err(cause) => {
             let _ = record.put_back().await;
             return Err(Failure::failed(cause));
         }
-        Ok(Some(status)) if status.success() => ("accepted".to_owned(), record.accept().await),
-        Ok(Some(status)) if status.code() == Some(REJECT_CODE) => (
-            "rejected".to_owned(),
-            record.reject("the command exited with code 65").await,
-        ),
-        Ok(Some(status)) => (format!("failed ({status})"), record.release().await),
-        Ok(None) => ("exceeded --max-time".to_owned(), record.release().await),
     };
-    let _ = match result {
-        Err(error) => writeln!(
-            stderr(),
+    let is_rejected = matches!(end, End::Exited(status) if status.code() == Some(REJECT_CODE));
+    let has_failed =
+        matches!(end, End::TimedOut) || matches!(end, End::Exited(status) if !status.success());
+    let is_dropped =
+        record.drops_failures && (is_rejected || has_failed && record.is_final_attempt);
+    let is_lost = matches!(end, End::LockLost(_));
+    let (outcome, result) = match end {
+        End::Exited(status) if status.success() => ("accepted".to_owned(), record.accept().await),
+        End::Exited(status) if is_rejected => (
+            "rejected".to_owned(),
+            record.reject(&reason_of(status)).await,
+        ),
+        End::Exited(status) => (
+            format!("failed ({status})"),
+            record.fail(&reason_of(status)).await,
+        ),
+        End::TimedOut => (
+            "exceeded --max-time".to_owned(),
+            record.fail("the command exceeded --max-time").await,
+        ),
+        End::LockLost(cause) => {
+            // If the lock does still exist, the next attempt need not wait for it.
+            drop(record.put_back());
+            (
+                format!("killed the command, because the lock is lost: {cause}"),
+                Ok(()),
+            )
+        }
+    };
+    let tally = Tally {
+        dropped: usize::from(is_dropped && !is_rejected && result.is_ok()),
+        unconfirmed: usize::from(is_lost || result.is_err()),
+    };
+    let line = match result {
+        Err(error) => format!(
             "{name}: {outcome}, but that is not confirmed: {}",
             cause_of(&error)
         ),
-        Ok(()) if args.quiet || args.command.is_empty() => Ok(()),
-        Ok(()) => writeln!(stderr(), "{name}: {outcome}"),
+        Ok(()) if is_dropped => format!(
+            "warning: {name}: {outcome}; the record is dropped, because the queue has no dead-letter topic"
+        ),
+        Ok(()) if !is_lost && (args.quiet || runner.is_none()) => return Ok(tally),
+        Ok(()) => format!("{name}: {outcome}"),
     };
+    let _ = write(move || writeln!(stderr(), "{line}")).await;
+    Ok(tally)
+}
+
+/// Resolves once no broker responds within the request timeout.
+async fn unreachable(client: &Client) -> Failure {
+    loop {
+        sleep(PROBE_INTERVAL).await;
+        if let Err(error) = client.cluster().await
+            && error.is_retriable()
+        {
+            return error.into();
+        }
+    }
+}
+
+/// Checks that the queue could have delivered records, if it had any.
+async fn check_idle(client: &Client, args: &WorkArgs) -> Result<(), Failure> {
+    let queue = match client.admin().describe_queue(&args.queue).await {
+        Err(error) if error.reason() == Some(Reason::PermissionDenied) => return Ok(()),
+        queue => queue.map_err(|error| {
+            failure(error).while_doing("cannot tell whether the queue is empty")
+        })?,
+    };
+    let partitions = queue.partitions.into_iter();
+    for at in partitions.filter(|at| args.topics.is_empty() || args.topics.contains(&at.topic)) {
+        if let Some(cause) = at.error.map(|error| error.message).or(at.problem) {
+            return Err(Failure::failed(format!(
+                "the queue may have more records in {}/{}: {cause}",
+                at.topic, at.partition
+            )));
+        }
+    }
     Ok(())
 }
 
-async fn run(args: &WorkArgs, queue: &QueueConsumer) -> Result<(), Failure> {
-    let (mut signals, mut running) = (Signals::listen()?, FuturesUnordered::new());
-    let (mut left, mut result) = (args.count.unwrap_or(u64::MAX), Ok(()));
-    while result.is_ok() && (left > 0 || !running.is_empty()) {
+impl Tally {
+    fn result(&self) -> Result<(), Failure> {
+        match (self.dropped, self.unconfirmed) {
+            (0, 0) => Ok(()),
+            (0, unconfirmed) => Err(Failure::failed(format!(
+                "the outcome of {} is not confirmed",
+                count(unconfirmed, "record")
+            ))),
+            (dropped, _) => Err(Failure::failed(format!(
+                "the queue dropped {} after the last attempt",
+                count(dropped, "record")
+            ))
+            .next(
+                "Keep failed records with `timberline queue configure QUEUE --dead-letters TOPIC`.",
+            )),
+        }
+    }
+}
+
+async fn run(args: &WorkArgs, client: &Client, queue: &QueueConsumer) -> Result<(), Failure> {
+    let runner = Runner::start(&args.command)?;
+    let mut signals = match runner {
+        Some(_) => exit_after_second_signal()?,
+        None => listen_while_writing()?,
+    };
+    let (mut running, mut held) = (
+        FuturesUnordered::new(),
+        HashMap::<Position, oneshot::Sender<()>>::new(),
+    );
+    let (mut left, mut result, mut tally) =
+        (args.count.unwrap_or(u64::MAX), Ok(()), Tally::default());
+    let mut unreachable = std::pin::pin!(unreachable(client));
+    let (mut is_idle, mut is_interrupted) = (false, false);
+    while result.is_ok() && !is_idle && !is_interrupted && (left > 0 || !running.is_empty()) {
         tokio::select! {
             record = queue.next(), if left > 0 && running.len() < args.concurrency.into() => match record {
                 Ok(record) => {
                     left -= 1;
-                    running.push(process(args, record));
+                    // After a failover, this worker may get a record that it is still processing.
+                    let (supersede, superseded) = oneshot::channel();
+                    held.retain(|_, earlier| !earlier.is_closed());
+                    held.insert(position(&record), supersede).map(|earlier| earlier.send(()));
+                    running.push(process(args, runner.as_ref(), record, superseded));
                 }
                 Err(error) => result = Err(failure(error)),
             },
-            Some(done) = running.next() => result = done,
-            () = after(args.idle), if running.is_empty() => break,
-            _ = signals.next() => break,
+            Some(done) = running.next() => result = done.map(|done| {
+                tally.dropped += done.dropped;
+                tally.unconfirmed += done.unconfirmed;
+            }),
+            () = after(args.idle), if running.is_empty() => is_idle = true,
+            failure = &mut unreachable => result = Err(failure),
+            _ = signals.next() => is_interrupted = true,
         }
     }
+    let finish = async {
+        running.collect::<Vec<_>>().await;
+        result?;
+        if is_idle {
+            check_idle(client, args).await?;
+        }
+        if is_interrupted {
+            Ok(())
+        } else {
+            tally.result()
+        }
+    };
     tokio::select! {
-        _ = running.collect::<Vec<_>>() => result,
+        result = finish => result,
         signal = signals.again() => Err(Failure::failed(format!("{signal}: killed the running commands"))),
     }
+}
+
+/// Listens for signals, and ends the process soon after the second, even if its output is blocked.
+fn exit_after_second_signal() -> Result<Signals, Failure> {
+    let mut beside = Signals::listen()?;
+    tokio::spawn(async move {
+        beside.next().await;
+        beside.again().await;
+        sleep(ABORT_TIMEOUT).await;
+        std::process::exit(crate::failure::FAILED.into());
+    });
+    Signals::listen()
 }
 
 pub(super) async fn work(args: WorkArgs) -> Result<(), Failure> {
@@ -224,16 +346,15 @@ pub(super) async fn work(args: WorkArgs) -> Result<(), Failure> {
         && let Err(error) = admin.describe_queue(&args.queue).await
         && error.reason() == Some(Reason::UnknownGroup)
     {
-        let _ = writeln!(
-            stderr(),
-            "warning: creating queue {}, which does not exist",
+        warn(&format!(
+            "creating queue {}, which does not exist",
             args.queue
-        );
+        ));
     }
     let queue = client
         .queue_consumer(QueueOptions::new(&args.queue, "").topics(topics))
         .await?;
-    let result = run(&args, &queue).await;
+    let result = run(&args, &client, &queue).await;
     queue.close().await;
     result
 }

@@ -377,7 +377,8 @@ fn a_queue_needs_permissions_for_its_group_its_topic_and_its_dead_letters() {
         identity.run(&broker, &Vec::from_iter(command.split(' ')), "secret\n")
     };
     let admin = |command: &str| run_as(("admin", ""), command).ok();
-    for command in ["queue create jobs", "topic create dead", "produce jobs"] {
+    run_as(("admin", ""), "queue create jobs").fails(0, &["warning"]);
+    for command in ["topic create dead", "produce jobs"] {
         admin(command);
     }
     let created = admin("user create alice -o json").json();
@@ -422,6 +423,14 @@ fn a_queue_needs_permissions_for_its_group_its_topic_and_its_dead_letters() {
     });
     let created = admin("user create bob -o json").json();
     admin("acl add bob describe group:jobs topic:jobs");
+    for command in [
+        "queue records jobs",
+        "queue retry jobs --offset 0",
+        "queue discard jobs --offset 0 --yes",
+    ] {
+        run_as(("bob", created["password"].as_str().unwrap()), command)
+            .fails(1, &["PERMISSION_DENIED"]);
+    }
     for command in ["queue describe jobs", "group explain jobs"] {
         let shown = run_as(("bob", created["password"].as_str().unwrap()), command);
         assert!(

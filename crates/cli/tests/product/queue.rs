@@ -3,9 +3,21 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-use serde_json::Value;
+use rustix::process::Signal;
+use serde_json::{Value, json};
 
-use crate::harness::{Broker, finish, segments, spawn, wait_for};
+use crate::harness::{Broker, CommandOutput, finish, segments, signal, spawn, wait_for};
+
+/// Runs `timberline queue` with arguments that contain no spaces.
+fn queue(broker: &Broker, arguments: &str) -> CommandOutput {
+    broker.run(&Vec::from_iter(
+        ["queue"].into_iter().chain(arguments.split(' ')),
+    ))
+}
+
+fn create_without_dead_letters(broker: &Broker, arguments: &str) {
+    queue(broker, &format!("create {arguments}")).fails(0, &["warning", "drops records"]);
+}
 
 fn describe(broker: &Broker, queue: &str) -> Value {
     broker
@@ -44,7 +56,7 @@ fn failing_jobs_are_retried_dead_lettered_and_redriven() {
         "poison",
         "exited with code 65",
         "flaky",
-        "attempt 3 was the last",
+        "attempt 3 was the last, and the command exited with code 1",
     ] {
         assert!(letters.contains(part), "{part}: {letters}");
     }
@@ -72,7 +84,7 @@ fn a_compacted_topic_delivers_the_records_that_remain() {
     let broker = Broker::start_with(&["--set", "log.housekeeping_interval=100ms"]);
     let create = "topic create t -c cleanup.policy=compact -c max.compaction.lag.ms=1";
     broker.run(&Vec::from_iter(create.split(' '))).ok();
-    broker.run(&["queue", "create", "q", "--topic", "t"]).ok();
+    create_without_dead_letters(&broker, "q --topic t");
     let produce = ["produce", "t", "--key-separator", ":"];
     broker.run_with(&produce, "a:1\nb:2\na:3\n").ok();
     wait_for("the topic is compacted", || {
@@ -90,7 +102,7 @@ fn a_compacted_topic_delivers_the_records_that_remain() {
 #[test]
 fn mistakes_are_rejected_with_their_cause() {
     let broker = Broker::start();
-    broker.run(&["queue", "create", "jobs"]).ok();
+    create_without_dead_letters(&broker, "jobs");
     broker.run_with(&["produce", "jobs"], "a\n").ok();
     broker
         .run(&["consume", "jobs", "--group", "readers", "-e"])
@@ -124,7 +136,7 @@ fn mistakes_are_rejected_with_their_cause() {
 #[test]
 fn a_damaged_record_is_reported_and_not_delivered() {
     let broker = Broker::start();
-    broker.run(&["queue", "create", "t"]).ok();
+    create_without_dead_letters(&broker, "t");
     for value in ["first", "NEEDLE", "last"] {
         broker.run_with(&["produce", "t"], value).ok();
     }
@@ -166,7 +178,7 @@ fn a_damaged_record_is_reported_and_not_delivered() {
 #[test]
 fn records_in_an_added_partition_are_lag() {
     let broker = Broker::start();
-    broker.run(&["queue", "create", "q"]).ok();
+    create_without_dead_letters(&broker, "q");
     broker
         .run(&["topic", "add-partitions", "q", "--total", "2"])
         .ok();
@@ -196,4 +208,184 @@ fn a_queue_with_the_id_of_a_consumer_group_creates_nothing() {
     ];
     broker.run(&create).fails(1, &["WRONG_GROUP_TYPE"]);
     assert!(!broker.run(&["topic", "list"]).ok().out.contains("billing"));
+}
+
+#[test]
+fn explain_names_the_record_that_blocks_a_key_and_its_command_frees_it() {
+    let broker = Broker::start();
+    queue(
+        &broker,
+        "create q --order key --backoff 1h --dead-letters dead",
+    )
+    .ok();
+    broker
+        .run_with(&["produce", "q", "--key-separator", ":"], "k:1\nk:2\nk:3\n")
+        .ok();
+    queue(&broker, "work q -q -n 1 -- false").ok();
+    let records = queue(&broker, "records q -o json").ok().json();
+    let fields = |at: &Value| json!([at["key"], at["state"], at["attempts"], at["blocked_by"]]);
+    assert_eq!(fields(&records[0]), json!(["k", "retrying", 1, null]));
+    assert_eq!(fields(&records[2]), json!(["k", "blocked", 0, 0]));
+    assert!(records[0]["next_attempt_in_ms"].as_u64() > Some(3_000_000));
+    let worker = spawn(broker.command(["queue", "work", "q", "-n", "2"]));
+    let finding = wait_for("the diagnosis", || {
+        let explained = broker.run(&["group", "explain", "q", "--max-delay", "1ms", "-o", "json"]);
+        let finding = explained.json()["findings"][0].clone();
+        finding
+            .to_string()
+            .contains("blocks the key")
+            .then_some(finding)
+    });
+    queue(&broker, "discard q --offset 1").fails(2, &["--yes"]);
+    queue(&broker, "discard q --offset 1,9 --yes").fails(1, &["offset 9 has no record"]);
+    let command = finding["command"].as_str().unwrap();
+    queue(&broker, command.strip_prefix("timberline queue ").unwrap()).ok();
+    assert_eq!(finish(worker).ok().out, "1\n3\n");
+    assert_eq!(describe(&broker, "q")["discarded"], 1);
+    broker
+        .run(&["topic", "add-partitions", "q", "--total", "2"])
+        .fails(0, &["warning: queue q orders q by key"]);
+}
+
+#[test]
+fn a_selective_redrive_leaves_the_other_dead_letters_for_later() {
+    let broker = Broker::start();
+    queue(&broker, "create q --dead-letters dead").ok();
+    broker
+        .run_with(
+            &["produce", "q", "--key-separator", ":"],
+            "a:1\nb:2\na:3\nb:4\n",
+        )
+        .ok();
+    queue(&broker, "discard q --offset 0,1,2,3 --dead-letter").ok();
+    let awaiting = || describe(&broker, "q")["awaiting_redrive"].clone();
+    wait_for("the copies", || {
+        (describe(&broker, "q")["dead_lettered"] == 4).then_some(())
+    });
+    let selected = queue(&broker, "redrive q --key b --dry-run -o json")
+        .ok()
+        .json();
+    assert_eq!(
+        [
+            &selected["matched"],
+            &selected["dead_letters"][1]["offset"],
+            &awaiting()
+        ],
+        [2, 3, 4]
+    );
+    for (options, values, left) in [
+        ("--key b --limit 1", "2\n", 3),
+        ("--offset 1,3 --reason operator --since -1h", "4\n", 2),
+        ("--rate 100", "1\n3\n", 0),
+    ] {
+        queue(&broker, &format!("redrive q {options}")).ok();
+        assert_eq!(describe(&broker, "q")["lag"], values.len() / 2, "{options}");
+        assert_eq!(
+            queue(&broker, &format!("work q -n {}", values.len() / 2))
+                .ok()
+                .out,
+            values
+        );
+        assert_eq!(awaiting(), left);
+    }
+}
+
+#[test]
+fn drops_and_dead_letter_loops_are_not_silent() {
+    let broker = Broker::start();
+    create_without_dead_letters(&broker, "a --attempts 1");
+    broker.run_with(&["produce", "a"], "job\n").ok();
+    queue(&broker, "work a -q -n 1 -- false")
+        .fails(1, &["the record is dropped", "dropped 1 record"]);
+    queue(&broker, "configure a --dead-letters a").fails(1, &["cannot be its dead-letter topic"]);
+    queue(&broker, "create b --dead-letters a").ok();
+    queue(&broker, "create b --topic a").fails(2, &["its own dead-letter topic"]);
+    queue(&broker, "configure a --dead-letters b").fails(0, &["a -> b -> a"]);
+    assert!(
+        broker
+            .run(&["group", "explain", "b"])
+            .out
+            .contains("circulate")
+    );
+}
+
+#[test]
+fn a_record_that_compaction_removed_during_its_back_off_can_be_retried() {
+    let broker = Broker::start_with(&["--set", "log.housekeeping_interval=100ms"]);
+    let create = "topic create q -p 1 -c cleanup.policy=compact -c max.compaction.lag.ms=1";
+    broker.run(&Vec::from_iter(create.split(' '))).ok();
+    queue(
+        &broker,
+        "create q --order key --backoff 1h --dead-letters dead",
+    )
+    .ok();
+    let produce = |job| {
+        broker
+            .run_with(&["produce", "q", "--key-separator", ":"], job)
+            .ok()
+    };
+    produce("k:1");
+    queue(&broker, "work q -q -n 1 -- false").ok();
+    produce("k:2");
+    wait_for("the topic is compacted", || {
+        queue(&broker, "records q")
+            .out
+            .contains("no longer in its topic")
+            .then_some(())
+    });
+    queue(&broker, "retry q --all").ok();
+    assert_eq!(queue(&broker, "work q -n 1").ok().out, "2\n");
+}
+
+#[test]
+fn a_command_gets_the_headers() {
+    let broker = Broker::start();
+    queue(&broker, "create q --dead-letters dead").ok();
+    broker
+        .run_with(
+            &["produce", "q", "--header", "content-type=$(a) b"],
+            "job\n",
+        )
+        .ok();
+    let job = r#"echo "$QUEUE_HEADER_CONTENT_TYPE $QUEUE_HEADERS""#;
+    let worked = broker.run(&["queue", "work", "q", "-q", "-n", "1", "--", "sh", "-c", job]);
+    assert_eq!(
+        worked.ok().out,
+        "$(a) b [{\"key\":\"content-type\",\"value\":\"$(a) b\"}]\n"
+    );
+}
+
+/// The command inherits the worker's output, so `finish` returns only after the command has ended.
+#[test]
+fn a_command_ends_with_its_lock_and_with_its_worker() {
+    let broker = Broker::start();
+    queue(&broker, "create q --lock 3s --dead-letters dead").ok();
+    broker.run_with(&["produce", "q"], "a\nb\n").ok();
+    let start = |name| {
+        let began = broker.path(name);
+        let mut command = broker.command(["queue", "work", "q", "-n", "1", "--", "sh", "-c"]);
+        command.arg(r#"sleep 1; touch "$0"; sleep 600"#).arg(&began);
+        let worker = spawn(command);
+        wait_for("the command", || began.exists().then_some(worker.id()));
+        worker
+    };
+    let worker = start("first");
+    queue(&broker, "discard q --offset 0 --yes").fails(1, &["is locked"]);
+    queue(&broker, "discard q --offset 0 --yes --force").ok();
+    finish(worker).fails(1, &["killed the command, because the lock is lost"]);
+    let worker = start("second");
+    signal(worker.id(), Signal::KILL);
+    assert_eq!(finish(worker).out, "");
+}
+
+#[test]
+fn a_worker_fails_when_the_cluster_is_gone() {
+    let mut broker = Broker::start();
+    queue(&broker, "create q --dead-letters dead").ok();
+    let worker = spawn(broker.command(["queue", "work", "q", "--request-timeout", "2s"]));
+    wait_for("the worker", || {
+        (describe(&broker, "q")["workers"] == 1).then_some(())
+    });
+    broker.kill();
+    finish(worker).fails(1, &["error"]);
 }

@@ -4,18 +4,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{self, AcknowledgeType};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 
 use super::shared::{Lease, Received, acknowledgement};
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// The broker stores 256 bytes of a reason, so more than this many characters are not sent.
 const REASON_CHARS_MAX: usize = 256;
 
-/// A locked record. Dropping it without a verdict releases it.
+/// A locked record. Dropping it without a verdict releases it, but ends a final attempt only if the
+/// worker had no other record.
 ///
 /// The verdicts take effect even if their futures are dropped. They resolve after the commit, and
-/// fail with `LOCK_LOST` if the lock expired or the partition's leader changed; the record is then
+/// fail with `LOCK_LOST` if the lock expired or the partition's leader failed; the record is then
 /// delivered again. After a timeout, the outcome is unknown.
 #[non_exhaustive]
 pub struct QueueRecord {
@@ -37,6 +41,12 @@ pub struct QueueRecord {
     pub delivery_count: u32,
     /// How long the lock lasts after the delivery and after each renewal.
     pub lock_duration: Duration,
+    /// Whether a release finishes the record.
+    pub is_final_attempt: bool,
+    /// Whether the queue drops records that fail for good, because it has no dead-letter topic.
+    pub drops_failures: bool,
+    received_at: Instant,
+    doubts: watch::Receiver<()>,
     /// `None` once there is a verdict.
     receipt: Option<Bytes>,
     address: Arc<str>,
@@ -69,6 +79,10 @@ impl QueueRecord {
             headers: headers.map(|header| (header.key, header.value)).collect(),
             delivery_count: delivered.delivery_count.unsigned_abs(),
             lock_duration: Duration::from_millis(delivered.lock_ms.unsigned_abs()),
+            is_final_attempt: delivered.is_final_attempt,
+            drops_failures: delivered.drops_failures,
+            received_at: received.at,
+            doubts: lease.0.doubts.subscribe(),
             receipt: Some(delivered.receipt),
             address: received.address,
             lease: Arc::clone(lease),
@@ -94,6 +108,13 @@ impl QueueRecord {
     /// letter if this was its last attempt.
     pub fn release(mut self) -> impl Future<Output = Result<()>> + use<> {
         let verdict = self.verdict(AcknowledgeType::Release);
+        self.send(verdict)
+    }
+
+    /// Like [`release`](Self::release). If this was the last attempt, the dead letter has the reason.
+    pub fn fail(mut self, reason: &str) -> impl Future<Output = Result<()>> + use<> {
+        let mut verdict = self.verdict(AcknowledgeType::Release);
+        verdict.reason = reason.chars().take(REASON_CHARS_MAX).collect();
         self.send(verdict)
     }
 
@@ -126,12 +147,46 @@ impl QueueRecord {
             AcknowledgeType::Renew,
         ))
     }
+
+    /// Renews the lock for as long as it is polled, and resolves once the lock is lost or could not be
+    /// renewed in time. Another worker may then have the record, so the job should stop.
+    ///
+    /// Cancel-safe.
+    pub async fn keep_locked(&self) -> Error {
+        let (mut doubts, mut renewed) = (self.doubts.clone(), self.received_at);
+        let mut attempted = renewed;
+        loop {
+            let expiry = renewed + self.lock_duration;
+            let due = (attempted + self.lock_duration / 3).min(expiry);
+            let _ = timeout_at(due, doubts.changed()).await;
+            attempted = Instant::now();
+            match timeout_at(expiry, self.renew()).await {
+                Ok(Ok(())) => renewed = attempted,
+                // The queue may forbid renewals.
+                Ok(Err(error))
+                    if !error.is_retriable() && error.reason() != Some(Reason::InvalidConfig) =>
+                {
+                    return error;
+                }
+                _ if Instant::now() < expiry => {}
+                _ => {
+                    return ApiError::new(
+                        Reason::LockLost,
+                        "the lock expired before it could be renewed",
+                    )
+                    .into();
+                }
+            }
+        }
+    }
 }
 
 impl Drop for QueueRecord {
     fn drop(&mut self) {
         if self.receipt.is_some() {
-            let verdict = self.verdict(AcknowledgeType::Release);
+            let mut verdict = self.verdict(AcknowledgeType::Release);
+            // Another job's panic or error may be what drops this record.
+            verdict.is_interrupted = true;
             drop(self.send(verdict));
         }
     }

@@ -39,6 +39,10 @@ pub(super) struct Pending {
 pub(super) struct Shared {
     pub(super) client: Client,
     pub(super) options: QueueOptions,
+    /// Tells the brokers that the streams belong to one worker.
+    pub(super) id: String,
+    /// Changes whenever locks may have been lost.
+    pub(super) doubts: watch::Sender<()>,
     /// Bounded by the credit that the streams have granted.
     buffer: Mutex<VecDeque<Received>>,
     failure: Mutex<Option<Error>>,
@@ -86,6 +90,8 @@ impl Shared {
         let shared = Shared {
             client,
             options,
+            id: uuid::Uuid::new_v4().to_string(),
+            doubts: watch::Sender::new(()),
             buffer: Mutex::default(),
             failure: Mutex::default(),
             arrived: Notify::new(),
@@ -143,11 +149,10 @@ impl Shared {
     }
 
     pub(super) fn push(&self, response: v1::ConsumeResponse, address: &Arc<str>) {
-        let (mut buffer, at) = (self.buffer.lock(), Instant::now());
         for revoked in &response.revoked {
-            buffer.retain(|received| !received.is_revoked(revoked, address));
-            self.waiting.send_modify(|_| {});
+            self.give_up(|received| received.is_revoked(revoked, address));
         }
+        let (mut buffer, at) = (self.buffer.lock(), Instant::now());
         buffer.extend(response.records.into_iter().map(|record| Received {
             record,
             address: Arc::clone(address),
@@ -157,12 +162,22 @@ impl Shared {
         self.arrived.notify_waiters();
     }
 
-    /// Drops the records of a stream that has ended, since the broker releases them.
+    /// Gives up the records of a stream that has ended.
     pub(super) fn discard(&self, address: &str) {
-        self.buffer
-            .lock()
-            .retain(|received| &*received.address != address);
+        self.give_up(|received| &*received.address == address);
+    }
+
+    /// Returns buffered records whose locks may have ended, or passed to another leader.
+    fn give_up(&self, selects: impl Fn(&Received) -> bool) {
+        self.buffer.lock().retain(|received| {
+            if selects(received) {
+                let returned = acknowledgement(&received.record.receipt, AcknowledgeType::Return);
+                drop(self.acknowledge(returned, &received.address));
+            }
+            !selects(received)
+        });
         self.waiting.send_modify(|_| {});
+        self.doubts.send_replace(());
     }
 
     pub(super) fn fail(&self, error: Error) {

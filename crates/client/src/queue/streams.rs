@@ -124,14 +124,14 @@ async fn keep_open(
         let error = match opened {
             Ok(mut stream) => {
                 backoff.reset();
-                match stream.receive(&shared).await {
-                    Ok(()) => break stream,
-                    Err(error) => error,
-                }
+                let Err(error) = stream.receive(&shared).await else {
+                    break stream;
+                };
+                shared.discard(&address);
+                error
             }
             Err(error) => error,
         };
-        shared.discard(&address);
         if !error.is_retriable() {
             return shared.fail(error);
         }
@@ -160,6 +160,7 @@ impl Stream {
             hello: Some(hello(shared.client.options())),
             group_id: shared.options.group.clone(),
             topics: shared.options.topics.clone(),
+            worker_id: shared.id.clone(),
         }));
         let _ = requests.send(v1::ConsumeRequest { kind });
         let mut service = Connection::open(address, shared.client.options())

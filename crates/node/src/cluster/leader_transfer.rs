@@ -17,6 +17,8 @@ use crate::replication::shard::Work;
 
 /// Timeout for a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest preparation, so that a forwarded request does not time out.
+const PREPARATION_MAX: Duration = Duration::from_secs(20);
 
 impl LocalReplicas {
     /// Transfers leadership to broker `to` and waits until that broker leads. Callable on any
@@ -73,6 +75,30 @@ impl LocalReplicas {
         partition: Arc<Partition>,
         to: i32,
     ) -> Result<(), ApiError> {
+        // A caller that stops waiting must not waste the preparation.
+        let replicas = self.clone();
+        let transfer = tokio::spawn(async move {
+            let scope = Some((partition.topic, partition.number));
+            let _prepared = replicas.handover.prepare(scope, PREPARATION_MAX).await;
+            replicas.transfer_now(&partition, to).await
+        });
+        transfer.await.map_err(|_| api_errors::task_ended())?
+    }
+
+    /// Prepares for a change of members that removes the leader. The preparation lasts until the
+    /// leadership ends, or until that has evidently failed.
+    pub(crate) async fn prepare_to_step_down(&self, partition: &Arc<Partition>) {
+        let scope = Some((partition.topic, partition.number));
+        let prepared = self.handover.prepare(scope, PREPARATION_MAX).await;
+        let (partition, mut changes) = (Arc::clone(partition), self.topology.changes());
+        tokio::spawn(async move {
+            let ended = changes.wait_for(|_| !partition.leader_state().is_local);
+            drop(tokio::time::timeout(TRANSFER_TIMEOUT, ended).await);
+            drop(prepared);
+        });
+    }
+
+    async fn transfer_now(&self, partition: &Partition, to: i32) -> Result<(), ApiError> {
         let term = partition.leader_state().term;
         let mut changes = self.topology.changes();
         let (reply, response) = oneshot::channel();

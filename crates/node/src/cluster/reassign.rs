@@ -125,6 +125,9 @@ pub(super) async fn reassign_led(
                 tracing::info!(%topic, partition = number, broker, ?handed, "transferring leadership before replica removal");
             }
             Step::Change(changes) => {
+                if changes.contains(&Change::Remove(hosted.replica.0)) {
+                    replicas.prepare_to_step_down(&hosted).await;
+                }
                 let revision = partition.revision;
                 let changed =
                     change_members(&replicas.shards, hosted.replica, revision, changes).await;

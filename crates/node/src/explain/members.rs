@@ -111,7 +111,9 @@ impl Evidence {
         };
         let rejections = self.recent_rejections();
         rejections
-            .filter(|at| at.duplicate.is_none() && !(has_joined(at) && at.topics.iter().all(is_read)))
+            .filter(|at| {
+                at.duplicate.is_none() && !(has_joined(at) && at.topics.iter().all(is_read))
+            })
             .collect()
     }
 

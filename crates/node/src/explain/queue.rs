@@ -8,6 +8,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::ConsumerActivityResponse;
 use timberline_proto::v1::{
     AffectedPartition, DescribeQueueResponse, ExplainGroupResponse, GroupFinding, QueuePartition,
+    QueueRecordState, UnfinishedRecord,
 };
 
 use super::findings::{command, span};
@@ -27,6 +28,7 @@ enum Cause {
     NoWorkers,
     Quota,
     UnfinishedLimit,
+    MemoryLimit,
     LockLimit,
     KeyOrder,
     OpenTransaction,
@@ -52,7 +54,7 @@ impl Cause {
             Cause::Unreadable => (
                 "unreadable",
                 "The leader cannot read the next record.",
-                "Repair the log or the store. To give up the record, trim the topic or reset the queue.",
+                "Repair the log or the store. To give up a record, use `timberline queue discard`.",
             ),
             Cause::AccessDenied => (
                 "access_denied",
@@ -68,7 +70,12 @@ impl Cause {
             Cause::UnfinishedLimit => (
                 "unfinished_limit",
                 "The queue reads no new records because too many are unfinished.",
-                "Find out why records fail or share one key. Otherwise raise share.partition.max.unfinished.records, or shorten the back-off.",
+                "Find out why records fail or share one key, and retry or discard them. Otherwise raise share.partition.max.unfinished.records.",
+            ),
+            Cause::MemoryLimit => (
+                "unfinished_limit",
+                "The queue reads no new records because its unfinished ones take too much of the broker's memory.",
+                "Find out why records fail or share one key, and retry or discard them.",
             ),
             Cause::LockLimit => (
                 "lock_limit",
@@ -109,6 +116,11 @@ impl Cause {
             Cause::AccessDenied => "timberline acl list".to_owned(),
             Cause::Quota => "timberline quota list".to_owned(),
             Cause::OpenTransaction => "timberline transaction list".to_owned(),
+            Cause::Retrying => command("queue records", group, " --state retrying"),
+            Cause::SlowRecord => command("queue records", group, " --state locked"),
+            Cause::UnfinishedLimit | Cause::MemoryLimit | Cause::KeyOrder => {
+                command("queue records", group, "")
+            }
             _ => command("queue describe", group, ""),
         }
     }
@@ -147,7 +159,8 @@ fn cause_of(
         _ if partition.workers == 0 && is_denied => Cause::AccessDenied,
         _ if partition.workers == 0 && !has_busy_worker => Cause::NoWorkers,
         _ if !activity.throttles.is_empty() => Cause::Quota,
-        "unfinished" | "memory" => Cause::UnfinishedLimit,
+        "unfinished" => Cause::UnfinishedLimit,
+        "memory" => Cause::MemoryLimit,
         "locks" => Cause::LockLimit,
         "key_order" => Cause::KeyOrder,
         _ if is_late(partition.open_transaction_ms) => Cause::OpenTransaction,
@@ -222,6 +235,74 @@ fn finding(
         command: cause.command(group),
         partitions: affected.collect(),
         catch_up_ms: None,
+    }
+}
+
+/// The record that blocks a key in the partition with the most lag, if that is a finding's cause.
+pub(crate) fn blocking_record<'a>(
+    queue: &'a DescribeQueueResponse,
+    finding: &GroupFinding,
+) -> Option<(&'a QueuePartition, i64)> {
+    let is_about_keys = [Cause::KeyOrder, Cause::UnfinishedLimit]
+        .map(|cause| cause.text().0)
+        .contains(&finding.cause.as_str());
+    finding
+        .partitions
+        .iter()
+        .filter(|_| is_about_keys)
+        .find_map(|affected| {
+            let mut partitions = queue.partitions.iter();
+            let partition = partitions
+                .find(|at| at.topic == affected.topic && at.partition == affected.partition)?;
+            Some((partition, partition.blocking_offset?))
+        })
+}
+
+/// Names the record that blocks a key, and the command that frees the key. `record` is absent if the
+/// caller may not read it.
+pub(crate) fn add_blocking_record(
+    finding: &mut GroupFinding,
+    group: &str,
+    (partition, offset): (&QueuePartition, i64),
+    record: Option<UnfinishedRecord>,
+) {
+    let record = record.unwrap_or_default();
+    let key = record.key.as_deref().map(String::from_utf8_lossy);
+    let key = key.map_or("its key".to_owned(), |key| format!("the key {key:?}"));
+    let (remaining, attempts) = (
+        span(millis(record.remaining_ms.unwrap_or(0))),
+        record.attempts,
+    );
+    let position = format!(
+        " --topic={} --partition {} --offset {offset}",
+        partition.topic, partition.partition
+    );
+    let (state, remedy) = match record.state() {
+        QueueRecordState::Retrying => (
+            format!(" Attempt {attempts} has failed, and the next is in {remaining}."),
+            Some((
+                "queue retry",
+                "",
+                "Retry it now, or give it up with `timberline queue discard`.",
+            )),
+        ),
+        QueueRecordState::Locked => (
+            format!(" It is in attempt {attempts}, held by {}.", record.holder),
+            Some((
+                "queue retry",
+                " --force",
+                "If that worker hangs, stop it and retry the record. Otherwise the key is too frequent, and more workers do not help.",
+            )),
+        ),
+        _ => (String::new(), None),
+    };
+    let (topic, number) = (&partition.topic, partition.partition);
+    finding.evidence.push(format!(
+        "Offset {offset} of {topic}/{number} blocks {key}.{state}"
+    ));
+    if let Some((subcommand, flag, advice)) = remedy {
+        finding.advice = advice.to_owned();
+        finding.command = command(subcommand, group, &format!("{position}{flag}"));
     }
 }
 
@@ -307,6 +388,10 @@ pub(crate) fn diagnose_queue(
             "dropped because the queue had no dead-letter topic",
         ),
         (
+            totals().map(|totals| totals.discarded).sum(),
+            "discarded by an operator",
+        ),
+        (
             totals().map(|totals| totals.dead_lettered).sum(),
             "copied to the dead-letter topic",
         ),
@@ -314,6 +399,16 @@ pub(crate) fn diagnose_queue(
         if count > 0 {
             gaps.push(format!("Records {fate}: {count}."));
         }
+    }
+    if let Some(count) = queue.awaiting_redrive.filter(|count| *count > 0) {
+        let bound = if queue.shares_dead_letter_topic {
+            "at most "
+        } else {
+            ""
+        };
+        gaps.push(format!(
+            "Dead letters that await a redrive: {bound}{count}."
+        ));
     }
     ExplainGroupResponse {
         status: status.to_owned(),

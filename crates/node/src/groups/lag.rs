@@ -318,7 +318,8 @@ async fn collect_group_metrics(
                 committed: *committed,
                 lag: position.filter(|_| !is_beyond_end).map(|position| Lag {
                     records: position.unread,
-                    seconds: (position.age_of_backlog(position.unread)).map(|ms| ms as f64 / 1000.0),
+                    seconds: (position.age_of_backlog(position.unread))
+                        .map(|ms| ms as f64 / 1000.0),
                 }),
                 is_beyond_end,
             });
@@ -342,7 +343,10 @@ mod tests {
             topic: "t".into(),
             number: "0".to_owned(),
             committed: 3,
-            lag: lag.map(|(records, seconds)| Lag { records, seconds: Some(seconds) }),
+            lag: lag.map(|(records, seconds)| Lag {
+                records,
+                seconds: Some(seconds),
+            }),
             is_beyond_end: false,
         };
         GroupMetrics {

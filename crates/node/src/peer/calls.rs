@@ -102,6 +102,8 @@ peer_calls! {
     QUEUE Queue "internal.QueueCommands": pb::QueueCommands => pb::QueueReplies;
     /// Makes a leader load a share partition.
     ACTIVATE_QUEUE ActivateQueue "internal.ActivateSharePartition": pb::ActivateSharePartition => ();
+    /// Makes the receiver deliver nothing to a queue's worker.
+    RESERVE_WORKER ReserveWorker "internal.ReserveWorker": pb::ReserveWorker => pb::WorkerReservation;
     /// Appends a batch to a dead-letter topic.
     APPEND_DEAD_LETTERS AppendDeadLetters "internal.AppendDeadLetters": pb::AppendDeadLetters => ();
 }

@@ -31,6 +31,10 @@ pub(crate) const QUEUES_TOPIC: StateMachineTopic = StateMachineTopic {
 
 /// The memory for all queue state on a broker. Beyond it, large queues read no new records.
 const MEMORY_BYTES_MAX: usize = 256 << 20;
+/// State of this size may grow until the broker is at twice its limit.
+const SMALL_STATE_BYTES: usize = 1 << 20;
+/// The memory for all read caches. Beyond it, they keep only what is needed next.
+const CACHE_BYTES_MAX: usize = 128 << 20;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a consumer group's request waits to learn whether its ID is a queue's.
 const EXISTS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -59,23 +63,45 @@ pub(crate) struct QueueCoordinators {
     pub(super) running: Running<ShareGroups>,
     outboxes: [Mutex<Outbox>; PARTITIONS as usize],
     /// The estimated memory of all local coordinators and share partitions.
-    memory_bytes: AtomicUsize,
+    memory_bytes: Arc<AtomicUsize>,
+    cache_bytes: Arc<AtomicUsize>,
     creating: tokio::sync::Mutex<()>,
 }
 
-/// One part's contribution to the broker's memory for queues, until it is dropped.
-pub(super) struct MemoryUse(Arc<QueueCoordinators>, usize);
+/// One part's contribution to a sum of the broker's memory, until it is dropped.
+pub(super) struct MemoryUse {
+    total: Arc<AtomicUsize>,
+    own: usize,
+    limit: usize,
+}
 
 impl MemoryUse {
-    pub(super) fn new(coordinators: &Arc<QueueCoordinators>) -> MemoryUse {
-        MemoryUse(Arc::clone(coordinators), 0)
+    pub(super) fn of_state(coordinators: &QueueCoordinators) -> MemoryUse {
+        MemoryUse {
+            total: Arc::clone(&coordinators.memory_bytes),
+            own: 0,
+            limit: MEMORY_BYTES_MAX,
+        }
+    }
+
+    pub(super) fn of_cache(coordinators: &QueueCoordinators) -> MemoryUse {
+        MemoryUse {
+            total: Arc::clone(&coordinators.cache_bytes),
+            own: 0,
+            limit: CACHE_BYTES_MAX,
+        }
     }
 
     /// Returns whether the broker is over its limit.
     pub(super) fn set(&mut self, bytes: usize) -> bool {
-        let change = bytes.wrapping_sub(std::mem::replace(&mut self.1, bytes));
-        let before = self.0.memory_bytes.fetch_add(change, Ordering::Relaxed);
-        before.wrapping_add(change) > MEMORY_BYTES_MAX
+        let change = bytes.wrapping_sub(std::mem::replace(&mut self.own, bytes));
+        let before = self.total.fetch_add(change, Ordering::Relaxed);
+        before.wrapping_add(change) > self.limit
+    }
+
+    /// Whether this part is not the reason why the broker is over its limit.
+    pub(super) fn is_small(&self) -> bool {
+        self.own <= SMALL_STATE_BYTES && self.total.load(Ordering::Relaxed) <= 2 * self.limit
     }
 }
 
@@ -108,7 +134,8 @@ impl QueueCoordinators {
             retention_ms: config.groups.offsets_retention.0,
             running: Running::default(),
             outboxes: Default::default(),
-            memory_bytes: AtomicUsize::new(0),
+            memory_bytes: Arc::default(),
+            cache_bytes: Arc::default(),
             creating: tokio::sync::Mutex::default(),
         })
     }

@@ -3,9 +3,9 @@
 use timberline_proto::v1::{DescribeQueueResponse, QueuePartition, QueueTotals};
 
 use crate::base::metrics::catalog::{
-    SHARE_GROUP_FAILING, SHARE_GROUP_FINISHED, SHARE_GROUP_LAG, SHARE_GROUP_LIMITED,
-    SHARE_GROUP_OLDEST, SHARE_GROUP_RECORDS, SHARE_GROUP_WORKERS, SHARE_GROUPS,
-    SHARE_GROUPS_MEMORY,
+    SHARE_GROUP_DEAD_LETTERS, SHARE_GROUP_FAILING, SHARE_GROUP_FINISHED, SHARE_GROUP_LAG,
+    SHARE_GROUP_LIMITED, SHARE_GROUP_OLDEST, SHARE_GROUP_RECORDS, SHARE_GROUP_WORKERS,
+    SHARE_GROUPS, SHARE_GROUPS_MEMORY,
 };
 use crate::base::metrics::text::Text;
 use crate::queues::Queues;
@@ -25,7 +25,10 @@ pub(crate) fn write(queues: &Queues, groups_max: usize, text: &mut Text) {
     text.unlabeled(&SHARE_GROUPS_MEMORY, queues.coordinators.memory_bytes());
     all.truncate(groups_max);
     type Gauge = fn(&DescribeQueueResponse) -> Option<f64>;
-    let gauges: [(_, Gauge); 5] = [
+    let gauges: [(_, Gauge); 6] = [
+        (&SHARE_GROUP_DEAD_LETTERS, |queue| {
+            Some(queue.awaiting_redrive? as f64)
+        }),
         (&SHARE_GROUP_LAG, |queue| {
             queue
                 .partitions
@@ -74,5 +77,6 @@ pub(crate) fn write(queues: &Queues, groups_max: usize, text: &mut Text) {
         add("dropped", |totals| totals.dropped);
         add("lost", |totals| totals.lost);
         add("skipped", |totals| totals.skipped);
+        add("discarded", |totals| totals.discarded);
     }
 }

@@ -7,9 +7,11 @@
 //!
 //! - `coordinators`: locates and calls coordinators. `service`: runs one.
 //! - `leader`: the share partitions that this broker leads.
+//! - `isolation`: reserves a worker at all brokers for a final attempt.
 //! - `monitor`: adds lag to descriptions, and watches the queues that this broker coordinates.
 
 mod coordinators;
+pub(crate) mod isolation;
 pub(crate) mod leader;
 pub(crate) mod metrics;
 pub(crate) mod monitor;
@@ -18,6 +20,7 @@ mod service;
 use std::sync::Arc;
 
 pub(crate) use self::coordinators::{QUEUES_TOPIC, QueueCoordinators};
+use self::isolation::Presences;
 use self::leader::SharePartitions;
 use self::monitor::Monitor;
 use crate::access::AccessControl;
@@ -29,6 +32,7 @@ use crate::coordinator::{Host, supervise};
 pub(crate) struct Queues {
     pub(crate) coordinators: Arc<QueueCoordinators>,
     pub(crate) led: Arc<SharePartitions>,
+    pub(crate) workers: Arc<Presences>,
     pub(crate) monitor: Monitor,
 }
 
@@ -40,8 +44,10 @@ impl Queues {
     ) -> Arc<Queues> {
         let coordinators = QueueCoordinators::new(config, host);
         let led = SharePartitions::new(&coordinators, access);
+        let workers = Arc::new(Presences::new(&led));
         Arc::new(Queues {
-            monitor: Monitor::new(config, &led),
+            monitor: Monitor::new(config, &led, &workers),
+            workers,
             coordinators,
             led,
         })

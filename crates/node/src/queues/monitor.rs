@@ -4,6 +4,7 @@
 //! that have work to do although no worker has made their leader load them.
 
 use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,8 +14,10 @@ use timberline_proto::internal::{self as pb, queue_command::Kind};
 use timberline_proto::v1::{DescribeQueueResponse, QueuePartition};
 use timberline_state::metadata::table::topic_id;
 use timberline_state::queues::PARTITIONS;
+use timberline_state::queues::redriven::Redriven;
 
 use super::coordinators::command;
+use super::isolation::Presences;
 use super::leader::SharePartitions;
 use crate::base::config::BrokerConfig;
 use crate::base::tasks::Task;
@@ -115,6 +118,65 @@ pub(crate) async fn add_lag(replicas: &LocalReplicas, queues: &mut [DescribeQueu
     }
 }
 
+/// Counts the dead letters that await a redrive.
+pub(crate) async fn add_dead_letters(
+    replicas: &LocalReplicas,
+    queues: &mut [DescribeQueueResponse],
+) {
+    let (mut queries, mut counts) = (Vec::new(), Vec::new());
+    {
+        let table = replicas.metadata.table();
+        let topic_of = |group: &str| table.group_config(group).settings.dead_letter_topic.clone();
+        let mut users = HashMap::<String, usize>::new();
+        for name in table
+            .configured_groups()
+            .filter_map(|group| topic_of(group))
+        {
+            *users.entry(name).or_default() += 1;
+        }
+        for queue in queues.iter_mut() {
+            let topic = topic_of(&queue.group_id).and_then(|name| table.topic_named(&name));
+            queue.shares_dead_letter_topic =
+                topic.is_some_and(|topic| users.get(&topic.name) > Some(&1));
+            counts.push(topic.map_or(0, |topic| topic.partitions.len()));
+            queries.extend(topic.iter().flat_map(|topic| {
+                (0..topic.partitions.len() as i32).map(|partition| PositionQuery {
+                    topic: topic.id,
+                    partition,
+                    // This spares the confirmation of the leadership.
+                    age_of: Some(i64::MAX),
+                    time_ms: None,
+                    counts_aborted: true,
+                })
+            }));
+        }
+    }
+    let positions = fetch_positions(replicas, &queries).await;
+    let mut positions = queries.iter().zip(positions);
+    for (queue, count) in queues
+        .iter_mut()
+        .zip(counts)
+        .filter(|(_, count)| *count > 0)
+    {
+        let awaiting = positions.by_ref().take(count).map(|(query, ends)| {
+            let (ends, redriven) = (
+                ends.ok()?,
+                Redriven::of(&queue.redriven, query.topic, query.partition),
+            );
+            Some(redriven.awaiting(ends.log_start..ends.end))
+        });
+        let awaiting: Option<i64> = Vec::from_iter(awaiting).into_iter().sum();
+        // Others may write to the topic too.
+        let copied = queue
+            .partitions
+            .iter()
+            .filter_map(|at| at.totals)
+            .map(|totals| totals.dead_lettered);
+        queue.shares_dead_letter_topic |= awaiting > Some(copied.sum());
+        queue.awaiting_redrive = awaiting;
+    }
+}
+
 /// The age of a queue's oldest unfinished record, among the partitions whose leaders responded.
 /// `None` if a record's age is unknown.
 pub(crate) fn oldest_ms(queue: &DescribeQueueResponse) -> Option<i64> {
@@ -137,16 +199,42 @@ fn problem_of(queue: &DescribeQueueResponse) -> Option<String> {
     ))
 }
 
+/// Whether a share partition's state can be wrong or incomplete until its leader loads it.
+fn needs_leader(replicas: &LocalReplicas, partition: &QueuePartition) -> bool {
+    let topic = topic_id(&partition.topic_id).unwrap_or_default();
+    let leader = replicas.topology.leader_of(topic, partition.partition);
+    let has_progress = partition.start_offset > 0 || partition.finished_ahead > 0;
+    // An unclean recovery may have reused the offsets.
+    let has_new_leader = has_progress && leader.is_some_and(|(term, _)| term > partition.term);
+    let is_overtaken = partition.log_start_offset > Some(partition.start_offset);
+    let has_only_markers =
+        partition.lag == Some(0) && partition.end_offset > Some(partition.start_offset);
+    partition.totals.is_some()
+        && (partition.dead_letters_pending > 0
+            || is_overtaken
+            || has_only_markers
+            || has_new_leader)
+}
+
 pub(crate) struct Monitor {
     led: Arc<SharePartitions>,
+    workers: Arc<Presences>,
+    /// The dropped and the lost records of each queue at the previous pass.
+    losses: Mutex<HashMap<String, (i64, i64)>>,
     interval: Duration,
     /// The result of the latest pass, oldest record first.
     latest: Mutex<Vec<Arc<DescribeQueueResponse>>>,
 }
 
 impl Monitor {
-    pub(super) fn new(config: &BrokerConfig, led: &Arc<SharePartitions>) -> Monitor {
+    pub(super) fn new(
+        config: &BrokerConfig,
+        led: &Arc<SharePartitions>,
+        workers: &Arc<Presences>,
+    ) -> Monitor {
         Monitor {
+            workers: Arc::clone(workers),
+            losses: Mutex::default(),
             led: Arc::clone(led),
             interval: config.metrics.group_interval.duration().min(PAUSE_MAX),
             latest: Mutex::default(),
@@ -169,6 +257,7 @@ impl Monitor {
         loop {
             let started = Instant::now();
             Box::pin(self.pass()).await;
+            self.workers.prune();
             task.report(self.latest().iter().find_map(|queue| problem_of(queue)));
             let pause = (started.elapsed() * PAUSE_FACTOR).clamp(self.interval, PAUSE_MAX);
             tokio::time::sleep(pause).await;
@@ -202,13 +291,13 @@ impl Monitor {
             .iter_mut()
             .for_each(|queue| add_names(replicas, queue));
         add_lag(replicas, &mut queues).await;
+        if !queues.is_empty() {
+            add_dead_letters(replicas, &mut queues).await;
+        }
         queues.sort_by_cached_key(|queue| Reverse(oldest_ms(queue)));
         let mut inactive = Vec::new();
         for queue in &queues {
-            let has_work = |partition: &&QueuePartition| {
-                let is_overtaken = partition.log_start_offset > Some(partition.start_offset);
-                partition.dead_letters_pending > 0 || is_overtaken
-            };
+            let has_work = |partition: &&QueuePartition| needs_leader(replicas, partition);
             inactive.extend(queue.partitions.iter().filter(has_work).map(|partition| {
                 pb::ActivateSharePartition {
                     group_id: queue.group_id.clone(),
@@ -217,11 +306,38 @@ impl Monitor {
                 }
             }));
         }
+        self.log_losses(&queues);
         *self.latest.lock() = queues.into_iter().map(Arc::new).collect();
         let activate = |request| self.activate(request);
         stream::iter(inactive)
             .for_each_concurrent(CONCURRENCY, activate)
             .await;
+    }
+
+    fn log_losses(&self, queues: &[DescribeQueueResponse]) {
+        let mut losses = self.losses.lock();
+        let before = std::mem::take(&mut *losses);
+        for queue in queues {
+            let totals = queue.partitions.iter().filter_map(|at| at.totals);
+            let after = totals.fold((0, 0), |sum, at| (sum.0 + at.dropped, sum.1 + at.lost));
+            let group = &queue.group_id;
+            let (known, (dropped, lost)) = (before.get(group).copied().unwrap_or_default(), after);
+            if dropped > known.0 {
+                tracing::warn!(
+                    group,
+                    total = dropped,
+                    "a queue has dropped failed records, because it had no dead-letter topic"
+                );
+            }
+            if lost > known.1 {
+                tracing::warn!(
+                    group,
+                    total = lost,
+                    "a queue has lost unfinished records to retention or a trim"
+                );
+            }
+            losses.insert(group.clone(), after);
+        }
     }
 
     /// The next pass retries a failure.

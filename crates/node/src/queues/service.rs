@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use timberline_proto::internal as pb;
 use timberline_state::machine::{Runner, StateMachine};
+use timberline_state::metadata::plan::QUEUE_OPERATIONS_LEVEL;
 use timberline_state::queues::coordinator::{Call, Effect, Input, ShareGroups};
 use tokio::sync::oneshot;
 use uuid::Uuid;
@@ -135,7 +136,7 @@ impl Service for QueueService {
             shared: Arc::clone(shared),
             handle,
             calls: HashMap::new(),
-            memory: MemoryUse::new(shared),
+            memory: MemoryUse::of_state(shared),
             measure_ms: 0,
             cleanup_ms: 0,
         };
@@ -150,6 +151,8 @@ impl Service for QueueService {
         let now_ms = driver.now().mono_ms;
         let groups = driver.runner.machine();
         groups.topics = self.shared.host.topics();
+        let level = self.shared.host.controller.metadata.table().feature_level();
+        groups.remembers_topics = level >= QUEUE_OPERATIONS_LEVEL;
         if now_ms >= self.measure_ms || groups.is_empty() {
             self.measure_ms = now_ms + MEASURE_INTERVAL_MS;
             groups.lacks_memory = self.memory.set(groups.memory_bytes());

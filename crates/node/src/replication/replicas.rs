@@ -13,6 +13,7 @@ use crate::base::api_errors::prefer_storage_error;
 use crate::base::clock::Clock;
 use crate::base::metrics::Metrics;
 use crate::replication::damage::Damage;
+use crate::replication::handover::Handover;
 use crate::replication::leadership::Topology;
 use crate::replication::metadata::frontend::Frontend;
 use crate::replication::partition::Partition;
@@ -35,6 +36,7 @@ pub(crate) struct LocalReplicas {
     pub(crate) damage: Arc<Damage>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) tier: Arc<Tier>,
+    pub(crate) handover: Arc<Handover>,
 }
 
 impl LocalReplicas {

@@ -146,6 +146,9 @@ impl PeerCalls {
             Inbound::ActivateQueue(request, encode) => {
                 node.queues.led.activate(&request).map(encode)
             }
+            Inbound::ReserveWorker(request, encode) => {
+                Ok(encode(node.queues.workers.reserve(&request)))
+            }
             Inbound::AppendDeadLetters(request, encode) => {
                 leader::append(&node.host, request).await.map(encode)
             }

@@ -40,6 +40,7 @@ use crate::groups::GroupCoordinators;
 use crate::node::{FORWARDED_POLLS_MAX, Node};
 use crate::peer::{PeerHandler, PeerIdentity, Peers, VERSION_MAX};
 use crate::queues::Queues;
+use crate::replication::handover::Handover;
 use crate::replication::leadership::Topology;
 use crate::replication::metadata::backend::{Backend, Joining, ReplicaHost};
 use crate::replication::metadata::committed::Committed;
@@ -409,6 +410,7 @@ impl BaseComponents {
             clock: Arc::clone(&self.clock),
             metadata: Arc::clone(&metadata),
             damage: Arc::default(),
+            handover: Handover::new(config.shutdown.drain_timeout.duration()),
             tier: Arc::new(Tier::new(&config, tier, &cluster_id)),
             metrics: Arc::clone(metrics),
         });

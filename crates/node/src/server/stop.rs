@@ -1,7 +1,7 @@
 //! Graceful shutdown with leadership transfer, and simulated crashes.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
@@ -21,11 +21,25 @@ const REDIRECT_WAIT: Duration = Duration::from_secs(2);
 
 impl RunningNode {
     /// Transfers all leadership and redirects clients. Does not wait for partitions without another
-    /// in-sync replica.
-    pub async fn resign(&self) {
-        let node = &self.node;
+    /// in-sync replica. Returns how long it has waited for the workers of queues.
+    pub async fn resign(&self) -> Duration {
+        let (node, started) = (&self.node, Instant::now());
         let broker = node.topology.me();
         node.topology.events().record(Kind::Draining { broker });
+        // A broker that cannot write must not keep its partitions for the sake of workers.
+        let limit = node
+            .replicas
+            .store
+            .poisoned()
+            .map_or(Duration::MAX, |_| Duration::ZERO);
+        let _prepared = node.replicas.handover.prepare(None, limit).await;
+        let waited = started.elapsed();
+        self.transfer_all().await;
+        waited
+    }
+
+    async fn transfer_all(&self) {
+        let node = &self.node;
         if node.topology.peers().is_none() || node.replicas.store.poisoned().is_some() {
             return;
         }

@@ -30,7 +30,13 @@ impl Session {
 
     /// Records for `group explain` that a join was rejected or an instance ID is in use. Errors that
     /// clients retry are ignored. The caller must have been authorized for the group.
-    pub fn record_rejection(&self, group: &str, instance: Option<&str>, topics: &[impl AsRef<str>], error: &ApiError) {
+    pub fn record_rejection(
+        &self,
+        group: &str,
+        instance: Option<&str>,
+        topics: &[impl AsRef<str>],
+        error: &ApiError,
+    ) {
         let duplicate = match (error.reason, instance) {
             (Some(Reason::InstanceFenced), Some(instance)) => Some(instance),
             (
@@ -119,7 +125,9 @@ impl Session {
         };
         let instance = member.and_then(|member| member.instance.clone());
         let topics = match &question {
-            ClassicRequest::Join(join) => Vec::from_iter(join.topics.iter().take(REJECTED_TOPICS_MAX).cloned()),
+            ClassicRequest::Join(join) => {
+                Vec::from_iter(join.topics.iter().take(REJECTED_TOPICS_MAX).cloned())
+            }
             _ => Vec::new(),
         };
         let _claim = match is_join {

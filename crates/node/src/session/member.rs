@@ -191,7 +191,8 @@ impl Member {
         if let Message::End(error) = &message {
             let (error, instance) = (convert::error(error), self.instance.as_deref());
             if was_joining || error.reason == Some(Reason::InstanceFenced) {
-                self.session.record_rejection(&self.group, instance, &[""; 0], &error);
+                self.session
+                    .record_rejection(&self.group, instance, &[""; 0], &error);
             }
         }
         let last = matches!(message, Message::End(_));

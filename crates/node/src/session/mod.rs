@@ -12,7 +12,7 @@
 //! - `caller`: identity. `login`: authentication. `access`: all authorization.
 //! - `confirm`: confirms metadata before reporting that something does not exist.
 //! - `forward`: calls served by another broker. `lookup`: in-memory lookups.
-//! - `transactions`: transactional writes. `queue_worker`: the workers of queues.
+//! - `transactions`: transactional writes. `queue_worker`, `locked_records`: the workers of queues.
 //! - `calls`: the unary calls.
 //!
 //! **Invariants.** Protocol handlers reach logs, groups and metadata only through
@@ -28,6 +28,7 @@ mod classic;
 mod confirm;
 mod forward;
 mod hello;
+mod locked_records;
 mod login;
 mod lookup;
 mod member;
@@ -59,12 +60,13 @@ pub use caller::{Caller, Via};
 pub use calls::groups::commit::QueuedCommit;
 pub use calls::queues::QueueHeartbeat;
 pub use confirm::{MetadataRetry, Retry};
+pub use locked_records::LockedRecords;
 pub use login::PendingScram;
 pub use lookup::EpochEnd;
 pub use member::{Member, MemberEvent};
 pub use overview::Overview;
 pub use produce::{ProduceMode, ReplyTo};
-pub use queue_worker::{LockedRecords, QueueFetch, QueueLimits, QueueWorker};
+pub use queue_worker::{QueueFetch, QueueLimits, QueueWorker};
 pub use reader::{Isolation, Next, Prepared, ReadOptions, Reader};
 pub use timberline_state::access::Flow;
 pub use transactions::{Epochs, ProducerIdentity, TransactionEnd};

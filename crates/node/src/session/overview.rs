@@ -129,4 +129,17 @@ impl Overview {
             false => self.0.forward_to_broker(broker, &request, timeout).await,
         }
     }
+
+    /// Fetches a record that is too large for one call between brokers, unless it was removed.
+    ///
+    /// # Errors
+    /// Any error of a fetch.
+    pub async fn record_in_parts(
+        &self,
+        leader: i32,
+        fetch: timberline_proto::v1::FetchOnceRequest,
+        timeout: Duration,
+    ) -> Result<Option<timberline_proto::v1::Record>, ApiError> {
+        self.0.record_in_parts(leader, fetch, timeout).await
+    }
 }

@@ -5,15 +5,13 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::{internal as pb, v1};
-use timberline_record::Limits;
+use timberline_proto::v1;
+use timberline_state::groups::limits::is_id;
 use timberline_state::metadata::plan;
 use timberline_state::metadata::table::id_bytes;
 use timberline_state::queues::delivery::{
-    Acquired, Fetch, Holder, Holdings, NotHeld, Outcome, Parting, WorkerId,
+    Attempt, Fetch, FinalAttempts, Holder, Holdings, NotHeld, Outcome, Parting, WorkerId,
 };
 use timberline_state::queues::settings::QueueSettings;
 use timberline_state::topic::name::is_internal;
@@ -21,12 +19,13 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 use uuid::Uuid;
 
-use super::calls::fetch_once::plain_record;
 use super::calls::queues::check_id;
+use super::locked_records::LockedRecords;
 use super::{Operation, Resource, Session};
 use crate::base::api_errors::from_record;
 use crate::coordinator::{fresh_id, now};
-use crate::queues::leader::{Commit, Demand, Locked, SharePartition};
+use crate::queues::isolation::Presence;
+use crate::queues::leader::{Commit, Demand, SharePartition};
 use crate::replication::partition::TopicHandle;
 
 /// Maximum number of partitions per worker, and of topics per gRPC worker.
@@ -34,9 +33,8 @@ const PARTITIONS_MAX: usize = 10_000;
 const TOPICS_MAX: usize = 1_000;
 /// A fetch without records waits at least this long for a load or a read that is in progress.
 const LOADING_WAIT: Duration = Duration::from_millis(500);
-/// How long a final attempt waits for a worker to finish its other records, and how long it then
-/// keeps new records from a gRPC worker. One slow record would otherwise block the queue.
-const DRAIN_WAIT: Duration = Duration::from_secs(1);
+/// Maximum length of the part of a worker's name that the client chooses.
+const NAME_CHARS_MAX: usize = 80;
 /// Bounds of the interval at which a worker checks a condition that does not wake it.
 const POLL_MIN: Duration = Duration::from_millis(2);
 const POLL_MAX: Duration = Duration::from_millis(100);
@@ -57,64 +55,6 @@ pub struct QueueLimits {
     pub wait: Duration,
 }
 
-/// Records that were locked in one partition.
-pub struct LockedRecords {
-    topic: Arc<TopicHandle>,
-    partition: i32,
-    token: u64,
-    locked: Locked,
-}
-
-impl LockedRecords {
-    /// The locked offsets. Each has a record.
-    pub fn ranges(&self) -> &[Acquired] {
-        &self.locked.ranges
-    }
-
-    fn count(&self) -> i64 {
-        let ranges = self.ranges().iter();
-        ranges
-            .map(|range| range.offsets.end - range.offsets.start)
-            .sum()
-    }
-
-    /// Batches with the records, and possibly with others.
-    pub fn batches(&self) -> Vec<Bytes> {
-        let batches = self.locked.batches.iter();
-        batches
-            .map(|(batch, ranges)| batch.select_or_stored(ranges).into_bytes())
-            .collect()
-    }
-
-    /// The records with their receipts.
-    fn records(&self) -> Result<Vec<v1::QueueRecord>, timberline_record::Error> {
-        let mut attempts = (self.ranges().iter())
-            .flat_map(|range| range.offsets.clone().map(|_| i32::from(range.attempt)));
-        let mut receipt = pb::Receipt {
-            topic_id: id_bytes(self.topic.id),
-            partition: self.partition,
-            offset: 0,
-            token: self.token,
-        };
-        let mut records = Vec::new();
-        for (batch, ranges) in &self.locked.batches {
-            for record in batch.select(ranges).records(&Limits::stored())? {
-                let record = plain_record(record?);
-                receipt.offset = record.offset;
-                records.push(v1::QueueRecord {
-                    topic: self.topic.name.clone(),
-                    partition: self.partition,
-                    record: Some(record),
-                    delivery_count: attempts.next().unwrap_or(1),
-                    lock_ms: self.locked.lock_ms.into(),
-                    receipt: receipt.encode_to_vec().into(),
-                });
-            }
-        }
-        Ok(records)
-    }
-}
-
 /// The partitions of a fetch that have records or an error.
 pub type QueueFetch = Vec<(Key, Result<LockedRecords, ApiError>)>;
 
@@ -129,10 +69,9 @@ pub struct QueueWorker {
     attached: BTreeMap<Key, Arc<SharePartition>>,
     /// The last partition that had records. The next fetch begins after it.
     served: Key,
-    /// Since when a final attempt has waited for this worker's other records.
-    draining_since: Option<Instant>,
-    /// Since when the worker has held its latest final attempt.
-    isolated_since: Option<Instant>,
+    /// Describes the worker to operators.
+    name: Arc<str>,
+    presence: Arc<Presence>,
     /// The partitions whose end a gRPC worker has not been told of.
     revoked: Vec<v1::TopicPartitions>,
     waker: Arc<Notify>,
@@ -204,15 +143,18 @@ impl Session {
         }
     }
 
-    /// Creates the worker of a Kafka client, which names its partitions.
+    /// Creates the worker of a Kafka client, which names its partitions. `member` is its ID at all
+    /// brokers, or empty.
     ///
     /// # Errors
     /// `INVALID_ARGUMENT`, `PERMISSION_DENIED`, `NOT_SUPPORTED`.
-    pub fn queue_worker(&self, group: &str) -> Result<QueueWorker, ApiError> {
+    pub fn queue_worker(&self, group: &str, member: &str) -> Result<QueueWorker, ApiError> {
         check_id(group)?;
         self.allow(Operation::Read, Resource::Group(group))?;
         plan::check_queues_enabled(&self.node.metadata.table())?;
         self.record_group(group);
+        let client = self.caller.name.get().map_or("a client", String::as_str);
+        let client: String = client.chars().take(NAME_CHARS_MAX).collect();
         Ok(QueueWorker {
             group: group.into(),
             id: fresh_id(),
@@ -220,8 +162,8 @@ impl Session {
             wanted: BTreeSet::new(),
             attached: BTreeMap::new(),
             served: Key::default(),
-            draining_since: None,
-            isolated_since: None,
+            name: format!("{client} at {}", self.caller.address).into(),
+            presence: self.node.queues.workers.of(group, member),
             revoked: Vec::new(),
             waker: Arc::default(),
             parting: Parting::Disconnected,
@@ -231,9 +173,10 @@ impl Session {
     pub(super) fn worker_for(
         &self,
         group: &str,
+        id: &str,
         topics: Vec<String>,
     ) -> Result<QueueWorker, ApiError> {
-        let mut worker = self.queue_worker(group)?;
+        let mut worker = self.queue_worker(group, id)?;
         worker.topics = Some(topics);
         Ok(worker)
     }
@@ -248,8 +191,14 @@ impl Session {
             let message = format!("a worker must read 1 to {TOPICS_MAX} topics");
             return Err(ApiError::invalid("topics", message));
         }
+        if !hello.worker_id.is_empty() && !is_id(&hello.worker_id) {
+            return Err(ApiError::invalid(
+                "worker_id",
+                "a worker ID must have at most 249 printable bytes",
+            ));
+        }
         self.open_queue(&hello.group_id, &hello.topics).await?;
-        self.worker_for(&hello.group_id, hello.topics)
+        self.worker_for(&hello.group_id, &hello.worker_id, hello.topics)
     }
 }
 
@@ -319,12 +268,16 @@ impl QueueWorker {
             .queues
             .led
             .open(&self.group, &handle, partition)?;
-        let (result, commit) = share.change(|delivery, now| {
+        let changed = share.change(|delivery, now| {
             for (offsets, _) in &mut acknowledgements {
                 offsets.start = offsets.start.max(delivery.start()).min(offsets.end);
             }
             delivery.acknowledge(now, Holder::Worker(self.id), &acknowledgements)
-        })?;
+        });
+        // A state that is not loaded has no lock of this worker.
+        let (result, commit) =
+            changed.map_err(|error| ApiError::new(Reason::LockLost, error.message))?;
+        self.presence.poke();
         match result {
             Ok(()) => Ok(commit),
             Err(cause @ NotHeld::NeverDelivered(_)) => Err(ApiError::invalid(
@@ -361,7 +314,7 @@ impl QueueWorker {
         self.attached.retain(|key, share| {
             let held = share.holdings(self.id);
             let is_current = share.is_current();
-            if !is_current && self.topics.is_some() {
+            if !is_current && self.topics.is_some() && !share.has_handed_over() {
                 self.revoked.push(v1::TopicPartitions {
                     topic_id: id_bytes(key.0),
                     topic: share.topic.name.clone(),
@@ -373,7 +326,6 @@ impl QueueWorker {
                 drop(share.detach(self.id, Parting::Closed));
             } else if held.records > 0 {
                 total.records += held.records;
-                total.has_final_attempt |= held.has_final_attempt;
                 total.since_ms = total.since_ms.max(held.since_ms);
             }
             is_needed
@@ -389,40 +341,34 @@ impl QueueWorker {
     ) -> Result<Arc<SharePartition>, ApiError> {
         while !self.attached.contains_key(&key) {
             let share = session.node.queues.led.open(&self.group, topic, key.1)?;
-            if share.attach(self.id, self.topics.is_some(), &self.waker) {
+            if share.attach((self.id, &self.name), self.topics.is_some(), &self.waker) {
                 self.attached.insert(key, share);
             }
         }
         Ok(Arc::clone(&self.attached[&key]))
     }
 
-    fn pass(
-        &mut self,
-        session: &Session,
-        limits: QueueLimits,
-        held: Holdings,
-        waiting: &mut Waiting,
-    ) -> Pass {
-        let since = self.isolated_since.filter(|_| held.has_final_attempt);
-        self.isolated_since = since;
+    fn pass(&mut self, session: &Session, limits: QueueLimits, waiting: &mut Waiting) -> Pass {
         // A gRPC worker may process records concurrently, so a slow one must not block it.
-        let has_ended = |since: Instant| self.topics.is_some() && since.elapsed() >= DRAIN_WAIT;
-        let is_isolated = since.is_some_and(|since| !has_ended(since));
-        let mut pass = Pass {
-            is_held_back: is_isolated,
-            ..Pass::default()
+        let (presence, is_concurrent) = (Arc::clone(&self.presence), self.topics.is_some());
+        let (mut isolation, mut pass) = (presence.lock(), Pass::default());
+        let Some(final_attempts) = isolation.mode(is_concurrent) else {
+            let kinds = &[Attempt::Ordinary, Attempt::Final][..=usize::from(is_concurrent)];
+            if self.attached.values().any(|share| share.has_ready(kinds)) {
+                isolation.record_backlog();
+            }
+            presence.poke();
+            (pass.is_held_back, pass.is_loading) = (true, isolation.is_about_to_change());
+            return pass;
         };
-        let has_drained = held.records == 0
-            || self
-                .draining_since
-                .is_some_and(|since| since.elapsed() >= DRAIN_WAIT);
+        let mut final_attempt = None;
         let (mut records, mut bytes) = (0, 0);
         let mut keys: Vec<Key> = self.wanted.iter().copied().collect();
         let first = keys.partition_point(|key| *key <= self.served);
         keys.rotate_left(first);
         let mut authorized: Option<Arc<TopicHandle>> = None;
         for key in keys {
-            if pass.is_held_back || records >= limits.max_records {
+            if final_attempt.is_some() || records >= limits.max_records {
                 break;
             }
             let known = authorized.take().filter(|topic| topic.id == key.0);
@@ -437,10 +383,10 @@ impl QueueWorker {
             };
             let fetch = Fetch {
                 worker: self.id,
-                token: rand::random(),
+                token: presence.token(),
                 max_records: limits.max_records - records,
                 completes_batches: limits.completes_batches,
-                takes_final_attempt: records == 0 && has_drained,
+                final_attempts,
             };
             let supply = share.take(&Demand {
                 fetch,
@@ -448,7 +394,8 @@ impl QueueWorker {
                 is_empty: records == 0,
             });
             pass.is_loading |= supply.is_loading;
-            pass.is_held_back = supply.reached_final_attempt;
+            pass.is_held_back |= supply.is_held_back;
+            final_attempt = supply.final_attempt;
             let locked = LockedRecords {
                 topic: Arc::clone(&topic),
                 partition: key.1,
@@ -458,16 +405,23 @@ impl QueueWorker {
             if locked.count() > 0 {
                 (records, bytes) = (records + locked.count(), bytes + locked.locked.bytes);
                 self.served = key;
-                if supply.reached_final_attempt {
-                    self.isolated_since = Some(Instant::now());
-                }
+                isolation.record_delivery(self.id, &share);
                 pass.fetched.push((key, Ok(locked)));
             }
             waiting.1.insert(key, share);
             authorized = Some(topic);
         }
-        let is_draining = pass.is_held_back && records == 0 && !is_isolated;
-        self.draining_since = is_draining.then(|| self.draining_since.unwrap_or_else(Instant::now));
+        match (final_attempts, final_attempt) {
+            (FinalAttempts::Isolate, _) => {
+                isolation.use_grant(final_attempt.filter(|_| records > 0));
+                pass.is_held_back = true;
+            }
+            (_, Some(attempt)) if records == 0 => {
+                presence.claim(&mut isolation, attempt, is_concurrent, &self.waker);
+                pass.is_loading = true;
+            }
+            _ => {}
+        }
         if records > 0 {
             session.node.metrics.sent(records as u64, bytes as u64);
         }
@@ -493,7 +447,7 @@ impl QueueWorker {
             session.allow(Operation::Read, Resource::Group(&self.group))?;
             self.follow_topics(session)?;
             let held = self.holdings();
-            let mut pass = self.pass(session, limits, held, &mut waiting);
+            let mut pass = self.pass(session, limits, &mut waiting);
             let count = pass.fetched.len();
             // A gRPC worker just waits for a partition that is changing its leader.
             let is_temporary = |error: &ApiError| error.reason.is_some_and(Reason::is_retriable);

@@ -3011,7 +3011,7 @@ pub mod peer_call_service_server {
 pub struct ShareRecord {
     #[prost(string, tag = "1")]
     pub group_id: ::prost::alloc::string::String,
-    #[prost(oneof = "share_record::Change", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "share_record::Change", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub change: ::core::option::Option<share_record::Change>,
 }
 /// Nested message and enum types in `ShareRecord`.
@@ -3035,6 +3035,11 @@ pub mod share_record {
         Deleted(bool),
         #[prost(message, tag = "9")]
         Redriven(super::super::super::v1::RedrivePosition),
+        /// From feature level 11: the name of a topic that the queue now reads, or no longer reads.
+        #[prost(string, tag = "10")]
+        Subscribed(::prost::alloc::string::String),
+        #[prost(string, tag = "11")]
+        Unsubscribed(::prost::alloc::string::String),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3136,6 +3141,15 @@ pub struct DeliveryRange {
     pub delay_ms: u32,
     #[prost(string, tag = "7")]
     pub reason: ::prost::alloc::string::String,
+    /// From feature level 11: an available range is locked with this token until `retry_at_ms`.
+    #[prost(fixed64, optional, tag = "8")]
+    pub lock_token: ::core::option::Option<u64>,
+    /// A final attempt was interrupted, possibly by another record. The next one must be isolated.
+    #[prost(bool, tag = "9")]
+    pub is_suspect: bool,
+    /// A worker has closed cleanly during an isolated attempt of this suspect record.
+    #[prost(bool, tag = "10")]
+    pub was_closed: bool,
 }
 /// One batch of dead letters. It is committed before it is appended, so that any leader can repeat
 /// the append without a duplicate.
@@ -3175,7 +3189,7 @@ pub struct QueueCommand {
     /// Creates the group if it does not exist.
     #[prost(bool, tag = "2")]
     pub create: bool,
-    #[prost(oneof = "queue_command::Kind", tags = "3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "queue_command::Kind", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub kind: ::core::option::Option<queue_command::Kind>,
 }
 /// Nested message and enum types in `QueueCommand`.
@@ -3199,6 +3213,58 @@ pub mod queue_command {
         Delete(super::DeleteShareGroup),
         #[prost(message, tag = "10")]
         Redriven(super::super::super::v1::RedrivePosition),
+        #[prost(message, tag = "11")]
+        RedriveLease(super::RedriveLease),
+    }
+}
+/// Lets one page of a redrive run at a time. Not stored.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RedriveLease {
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    #[prost(enumeration = "redrive_lease::Action", tag = "2")]
+    pub action: i32,
+}
+/// Nested message and enum types in `RedriveLease`.
+pub mod redrive_lease {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Action {
+        Acquire = 0,
+        Renew = 1,
+        Release = 2,
+    }
+    impl Action {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Acquire => "ACTION_ACQUIRE",
+                Self::Renew => "ACTION_RENEW",
+                Self::Release => "ACTION_RELEASE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ACTION_ACQUIRE" => Some(Self::Acquire),
+                "ACTION_RENEW" => Some(Self::Renew),
+                "ACTION_RELEASE" => Some(Self::Release),
+                _ => None,
+            }
+        }
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3226,6 +3292,9 @@ pub struct LoadDelivery {
     /// Used if the share partition has no state.
     #[prost(message, optional, tag = "6")]
     pub initial: ::core::option::Option<InitialOffset>,
+    /// The topic's name.
+    #[prost(string, tag = "7")]
+    pub topic: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InitialOffset {
@@ -3264,6 +3333,8 @@ pub struct LeaderStatus {
     pub limit: ::prost::alloc::string::String,
     #[prost(string, tag = "5")]
     pub problem: ::prost::alloc::string::String,
+    #[prost(int64, optional, tag = "6")]
+    pub blocking_offset: ::core::option::Option<i64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ResetDelivery {
@@ -3271,6 +3342,9 @@ pub struct ResetDelivery {
     /// start offset removes the state.
     #[prost(message, repeated, tag = "1")]
     pub partitions: ::prost::alloc::vec::Vec<DeliveryHeader>,
+    /// The IDs and names of their topics.
+    #[prost(message, repeated, tag = "2")]
+    pub topics: ::prost::alloc::vec::Vec<super::super::v1::TopicPartitions>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteShareGroup {
@@ -3321,6 +3395,33 @@ pub struct ActivateSharePartition {
     pub topic_id: ::prost::bytes::Bytes,
     #[prost(int32, tag = "3")]
     pub partition: i32,
+}
+/// Asks a broker to deliver nothing to a worker, which is to get a final attempt from another broker.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReserveWorker {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub worker_id: ::prost::alloc::string::String,
+    /// Chosen at random for each reservation. Repeating the call renews the reservation.
+    #[prost(fixed64, tag = "3")]
+    pub id: u64,
+    /// Since when the caller has waited for the worker. The broker that has waited longest goes first.
+    #[prost(int64, tag = "4")]
+    pub since_ms: i64,
+    #[prost(bool, tag = "5")]
+    pub releases: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkerReservation {
+    #[prost(bool, tag = "1")]
+    pub is_refused: bool,
+    /// The worker holds records from this broker.
+    #[prost(bool, tag = "2")]
+    pub is_busy: bool,
+    /// Other records have waited for the worker for a while.
+    #[prost(bool, tag = "3")]
+    pub has_backlog: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AppendDeadLetters {
@@ -3377,6 +3478,8 @@ pub enum DeliveryState {
     Dropped = 5,
     Lost = 6,
     Skipped = 7,
+    /// From feature level 11.
+    Discarded = 8,
 }
 impl DeliveryState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3393,6 +3496,7 @@ impl DeliveryState {
             Self::Dropped => "DELIVERY_STATE_DROPPED",
             Self::Lost => "DELIVERY_STATE_LOST",
             Self::Skipped => "DELIVERY_STATE_SKIPPED",
+            Self::Discarded => "DELIVERY_STATE_DISCARDED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3406,6 +3510,7 @@ impl DeliveryState {
             "DELIVERY_STATE_DROPPED" => Some(Self::Dropped),
             "DELIVERY_STATE_LOST" => Some(Self::Lost),
             "DELIVERY_STATE_SKIPPED" => Some(Self::Skipped),
+            "DELIVERY_STATE_DISCARDED" => Some(Self::Discarded),
             _ => None,
         }
     }

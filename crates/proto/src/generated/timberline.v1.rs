@@ -11459,14 +11459,19 @@ pub struct ConsumeHello {
     pub group_id: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "3")]
     pub topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A unique ID that is the same in all streams of a worker. Without it, a final attempt is isolated
+    /// only from the other records of this stream.
+    #[prost(string, tag = "4")]
+    pub worker_id: ::prost::alloc::string::String,
 }
 /// The first response is empty, and confirms the hello.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConsumeResponse {
     #[prost(message, repeated, tag = "1")]
     pub records: ::prost::alloc::vec::Vec<QueueRecord>,
-    /// The locks from earlier responses have ended in these partitions, usually because the leader
-    /// changed. Discard their buffered records, which other workers may already have.
+    /// The locks from earlier responses may have ended in these partitions, usually because the leader
+    /// failed. Return their buffered records, which other workers may already have. A planned leader
+    /// change keeps the locks, and revokes nothing.
     #[prost(message, repeated, tag = "2")]
     pub revoked: ::prost::alloc::vec::Vec<TopicPartitions>,
 }
@@ -11487,6 +11492,12 @@ pub struct QueueRecord {
     /// Identifies this delivery in `Acknowledge`. Opaque.
     #[prost(bytes = "bytes", tag = "6")]
     pub receipt: ::prost::bytes::Bytes,
+    /// A release finishes the record.
+    #[prost(bool, tag = "7")]
+    pub is_final_attempt: bool,
+    /// The queue has no dead-letter topic, so a record that fails for good is dropped.
+    #[prost(bool, tag = "8")]
+    pub drops_failures: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReceiveRequest {
@@ -11523,9 +11534,13 @@ pub struct Acknowledgement {
     /// For RELEASE: replaces the queue's back-off. At most 7 days.
     #[prost(int64, optional, tag = "3")]
     pub delay_ms: ::core::option::Option<i64>,
-    /// For REJECT: stored in the dead letter, truncated to 256 bytes.
+    /// For REJECT, and for RELEASE of a final attempt: stored in the dead letter, truncated to 256 bytes.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
+    /// For RELEASE: the attempt was cut short, possibly because of another record. As after a crash, a
+    /// final attempt is then repeated unless it was isolated.
+    #[prost(bool, tag = "5")]
+    pub is_interrupted: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AcknowledgeResponse {
@@ -11560,6 +11575,15 @@ pub struct QueueSummary {
     /// See `DescribeQueueResponse`.
     #[prost(int32, tag = "2")]
     pub workers: i32,
+    /// The first 100 of the queue's topics.
+    #[prost(string, repeated, tag = "3")]
+    pub topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether `share.ordering` is `key`.
+    #[prost(bool, tag = "4")]
+    pub is_ordered: bool,
+    /// The queues through which this queue's dead letters return to it, beginning with itself.
+    #[prost(string, repeated, tag = "5")]
+    pub dead_letter_loop: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DescribeQueueRequest {
@@ -11588,6 +11612,13 @@ pub struct DescribeQueueResponse {
     /// For each partition of a dead-letter topic, the first offset that has not been redriven.
     #[prost(message, repeated, tag = "6")]
     pub redriven: ::prost::alloc::vec::Vec<RedrivePosition>,
+    /// The records in the dead-letter topic that no redrive has handled. Absent if that is unknown, or
+    /// if the queue has no dead-letter topic.
+    #[prost(int64, optional, tag = "7")]
+    pub awaiting_redrive: ::core::option::Option<i64>,
+    /// The dead-letter topic may have records of others, so `awaiting_redrive` is an upper bound.
+    #[prost(bool, tag = "8")]
+    pub shares_dead_letter_topic: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct QueueMember {
@@ -11658,6 +11689,12 @@ pub struct QueuePartition {
     /// The reason why `end_offset` and `lag` are absent.
     #[prost(message, optional, tag = "18")]
     pub error: ::core::option::Option<ItemError>,
+    /// In an ordered queue, the record for which the first blocked record waits.
+    #[prost(int64, optional, tag = "19")]
+    pub blocking_offset: ::core::option::Option<i64>,
+    /// The Raft term of the last leader that has used this state, or 0.
+    #[prost(uint64, tag = "20")]
+    pub term: u64,
 }
 /// How offsets have finished since the queue began to read the partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -11675,8 +11712,11 @@ pub struct QueueTotals {
     /// Offsets without a deliverable record: transaction markers, aborted and compacted records.
     #[prost(int64, tag = "5")]
     pub skipped: i64,
+    /// Discarded by an operator.
+    #[prost(int64, tag = "6")]
+    pub discarded: i64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RedrivePosition {
     #[prost(bytes = "bytes", tag = "1")]
     pub topic_id: ::prost::bytes::Bytes,
@@ -11684,6 +11724,9 @@ pub struct RedrivePosition {
     pub partition: i32,
     #[prost(int64, tag = "3")]
     pub offset: i64,
+    /// Later offsets that need no redrive either. Ascending and disjoint; `to` is exclusive.
+    #[prost(message, repeated, tag = "4")]
+    pub handled: ::prost::alloc::vec::Vec<OffsetRange>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DescribeQueueConfigRequest {
@@ -11738,7 +11781,7 @@ pub struct RedriveQueueRequest {
     #[prost(enumeration = "MissingOriginal", tag = "4")]
     pub missing: i32,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RedriveQueueResponse {
     /// The partition is complete when `next_offset` reaches `end_offset`. Pass `end_offset` to the
     /// following calls, so that records which fail again are not redriven again.
@@ -11755,6 +11798,138 @@ pub struct RedriveQueueResponse {
     /// Set if the redrive stopped at `next_offset`. Says why that record cannot be redriven.
     #[prost(string, tag = "6")]
     pub stopped: ::prost::alloc::string::String,
+    /// If the request only validates, the dead letters that it would handle.
+    #[prost(message, repeated, tag = "7")]
+    pub selected: ::prost::alloc::vec::Vec<DeadLetterSummary>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RedriveSelectionRequest {
+    #[prost(message, optional, tag = "1")]
+    pub redrive: ::core::option::Option<RedriveQueueRequest>,
+    /// The `next_offset` of the previous page, or 0.
+    #[prost(int64, tag = "2")]
+    pub from_offset: i64,
+    /// Handles at most this many dead letters. 0 selects the maximum of 1,000.
+    #[prost(int32, tag = "3")]
+    pub max_records: i32,
+    #[prost(bool, tag = "4")]
+    pub validate_only: bool,
+    /// A dead letter must match all of the following that are set.
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    pub key: ::core::option::Option<::prost::bytes::Bytes>,
+    /// A part of the reason.
+    #[prost(string, tag = "6")]
+    pub reason: ::prost::alloc::string::String,
+    /// The time at which it became a dead letter, inclusive and exclusive.
+    #[prost(int64, optional, tag = "7")]
+    pub since_ms: ::core::option::Option<i64>,
+    #[prost(int64, optional, tag = "8")]
+    pub until_ms: ::core::option::Option<i64>,
+    /// The position of the original.
+    #[prost(string, tag = "9")]
+    pub source_topic: ::prost::alloc::string::String,
+    #[prost(int32, optional, tag = "10")]
+    pub source_partition: ::core::option::Option<i32>,
+    #[prost(int64, repeated, tag = "11")]
+    pub source_offsets: ::prost::alloc::vec::Vec<i64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeadLetterSummary {
+    /// The position of the original.
+    #[prost(string, tag = "1")]
+    pub topic: ::prost::alloc::string::String,
+    #[prost(int32, tag = "2")]
+    pub partition: i32,
+    #[prost(int64, tag = "3")]
+    pub offset: i64,
+    /// The first 256 bytes.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub key: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(int64, tag = "6")]
+    pub timestamp_ms: i64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListQueueRecordsRequest {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub topic: ::prost::alloc::string::String,
+    #[prost(int32, tag = "3")]
+    pub partition: i32,
+    #[prost(int64, tag = "4")]
+    pub from_offset: i64,
+    /// 0 selects the maximum of 1,000. A page may have fewer records, or none.
+    #[prost(int32, tag = "5")]
+    pub max_records: i32,
+    /// If specified, only records in this state.
+    #[prost(enumeration = "QueueRecordState", tag = "6")]
+    pub state: i32,
+    /// If set, only records with this key.
+    #[prost(bytes = "bytes", optional, tag = "7")]
+    pub key: ::core::option::Option<::prost::bytes::Bytes>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListQueueRecordsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub records: ::prost::alloc::vec::Vec<UnfinishedRecord>,
+    /// The `from_offset` of the next page. Absent after the last.
+    #[prost(int64, optional, tag = "2")]
+    pub next_offset: ::core::option::Option<i64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnfinishedRecord {
+    #[prost(int64, tag = "1")]
+    pub offset: i64,
+    #[prost(enumeration = "QueueRecordState", tag = "2")]
+    pub state: i32,
+    /// The attempts so far, including one in progress.
+    #[prost(int32, tag = "3")]
+    pub attempts: i32,
+    /// The first 256 bytes of the key, and its whole length.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub key: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(int32, tag = "5")]
+    pub key_bytes: i32,
+    #[prost(int64, optional, tag = "6")]
+    pub timestamp_ms: ::core::option::Option<i64>,
+    /// Describes the worker that holds the lock.
+    #[prost(string, tag = "7")]
+    pub holder: ::prost::alloc::string::String,
+    /// The time until the lock expires, or until the back-off ends.
+    #[prost(int64, optional, tag = "8")]
+    pub remaining_ms: ::core::option::Option<i64>,
+    /// The record with the same key that must finish first.
+    #[prost(int64, optional, tag = "9")]
+    pub blocked_by: ::core::option::Option<i64>,
+    /// Why the key and the timestamp are unknown. Otherwise empty.
+    #[prost(string, tag = "10")]
+    pub problem: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AlterQueueRecordsRequest {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub topic: ::prost::alloc::string::String,
+    #[prost(int32, tag = "3")]
+    pub partition: i32,
+    /// At most 1,000.
+    #[prost(int64, repeated, tag = "4")]
+    pub offsets: ::prost::alloc::vec::Vec<i64>,
+    #[prost(enumeration = "QueueRecordAction", tag = "5")]
+    pub action: i32,
+    /// Also applies to locked records. Their workers lose the locks, but may still be running.
+    #[prost(bool, tag = "6")]
+    pub force: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AlterQueueRecordsResponse {
+    /// One for each offset, in request order. The errors are ALREADY_FINISHED, OFFSET_OUT_OF_RANGE,
+    /// and INVALID_ARGUMENT if the record's state does not permit the action.
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<AcknowledgeResult>,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -11828,6 +12003,86 @@ impl MissingOriginal {
             "MISSING_ORIGINAL_STOP" => Some(Self::Stop),
             "MISSING_ORIGINAL_REPUBLISH" => Some(Self::Republish),
             "MISSING_ORIGINAL_SKIP" => Some(Self::Skip),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum QueueRecordState {
+    Unspecified = 0,
+    /// Waits for a worker.
+    Ready = 1,
+    Locked = 2,
+    /// In back-off.
+    Retrying = 3,
+    /// Waits for an earlier record with its key.
+    Blocked = 4,
+    /// Waits to be copied to the dead-letter topic.
+    Dead = 5,
+    /// The queue has not reached it yet.
+    Unread = 6,
+}
+impl QueueRecordState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "QUEUE_RECORD_STATE_UNSPECIFIED",
+            Self::Ready => "QUEUE_RECORD_STATE_READY",
+            Self::Locked => "QUEUE_RECORD_STATE_LOCKED",
+            Self::Retrying => "QUEUE_RECORD_STATE_RETRYING",
+            Self::Blocked => "QUEUE_RECORD_STATE_BLOCKED",
+            Self::Dead => "QUEUE_RECORD_STATE_DEAD",
+            Self::Unread => "QUEUE_RECORD_STATE_UNREAD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "QUEUE_RECORD_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "QUEUE_RECORD_STATE_READY" => Some(Self::Ready),
+            "QUEUE_RECORD_STATE_LOCKED" => Some(Self::Locked),
+            "QUEUE_RECORD_STATE_RETRYING" => Some(Self::Retrying),
+            "QUEUE_RECORD_STATE_BLOCKED" => Some(Self::Blocked),
+            "QUEUE_RECORD_STATE_DEAD" => Some(Self::Dead),
+            "QUEUE_RECORD_STATE_UNREAD" => Some(Self::Unread),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum QueueRecordAction {
+    Unspecified = 0,
+    /// Ends the back-off. The attempts so far still count.
+    Retry = 1,
+    /// Finishes the record without a dead letter. Requires feature level 11.
+    Discard = 2,
+    DeadLetter = 3,
+}
+impl QueueRecordAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "QUEUE_RECORD_ACTION_UNSPECIFIED",
+            Self::Retry => "QUEUE_RECORD_ACTION_RETRY",
+            Self::Discard => "QUEUE_RECORD_ACTION_DISCARD",
+            Self::DeadLetter => "QUEUE_RECORD_ACTION_DEAD_LETTER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "QUEUE_RECORD_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "QUEUE_RECORD_ACTION_RETRY" => Some(Self::Retry),
+            "QUEUE_RECORD_ACTION_DISCARD" => Some(Self::Discard),
+            "QUEUE_RECORD_ACTION_DEAD_LETTER" => Some(Self::DeadLetter),
             _ => None,
         }
     }
@@ -12181,6 +12436,88 @@ pub mod queue_service_client {
                 .insert(GrpcMethod::new("timberline.v1.QueueService", "RedriveQueue"));
             self.inner.unary(req, path, codec).await
         }
+        /// Like `RedriveQueue`, for the dead letters that match a filter. Later redrives omit those that it
+        /// returns. Requires feature level 11, unless it only validates.
+        pub async fn redrive_selection(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RedriveSelectionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RedriveQueueResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SizedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.QueueService/RedriveSelection",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.QueueService", "RedriveSelection"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists one page of a partition's unfinished records. Requires read permission on the topic.
+        pub async fn list_queue_records(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListQueueRecordsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListQueueRecordsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SizedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.QueueService/ListQueueRecords",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.QueueService", "ListQueueRecords"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Retries, discards or dead-letters unfinished records.
+        pub async fn alter_queue_records(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AlterQueueRecordsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AlterQueueRecordsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SizedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.QueueService/AlterQueueRecords",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.QueueService", "AlterQueueRecords"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -12278,6 +12615,31 @@ pub mod queue_service_server {
             request: tonic::Request<super::RedriveQueueRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RedriveQueueResponse>,
+            tonic::Status,
+        >;
+        /// Like `RedriveQueue`, for the dead letters that match a filter. Later redrives omit those that it
+        /// returns. Requires feature level 11, unless it only validates.
+        async fn redrive_selection(
+            &self,
+            request: tonic::Request<super::RedriveSelectionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RedriveQueueResponse>,
+            tonic::Status,
+        >;
+        /// Lists one page of a partition's unfinished records. Requires read permission on the topic.
+        async fn list_queue_records(
+            &self,
+            request: tonic::Request<super::ListQueueRecordsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListQueueRecordsResponse>,
+            tonic::Status,
+        >;
+        /// Retries, discards or dead-letters unfinished records.
+        async fn alter_queue_records(
+            &self,
+            request: tonic::Request<super::AlterQueueRecordsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AlterQueueRecordsResponse>,
             tonic::Status,
         >;
     }
@@ -12797,6 +13159,144 @@ pub mod queue_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RedriveQueueSvc(inner);
+                        let codec = crate::codec::SizedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.QueueService/RedriveSelection" => {
+                    #[allow(non_camel_case_types)]
+                    struct RedriveSelectionSvc<T: QueueService>(pub Arc<T>);
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::RedriveSelectionRequest>
+                    for RedriveSelectionSvc<T> {
+                        type Response = super::RedriveQueueResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RedriveSelectionRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as QueueService>::redrive_selection(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RedriveSelectionSvc(inner);
+                        let codec = crate::codec::SizedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.QueueService/ListQueueRecords" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListQueueRecordsSvc<T: QueueService>(pub Arc<T>);
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::ListQueueRecordsRequest>
+                    for ListQueueRecordsSvc<T> {
+                        type Response = super::ListQueueRecordsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListQueueRecordsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as QueueService>::list_queue_records(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListQueueRecordsSvc(inner);
+                        let codec = crate::codec::SizedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.QueueService/AlterQueueRecords" => {
+                    #[allow(non_camel_case_types)]
+                    struct AlterQueueRecordsSvc<T: QueueService>(pub Arc<T>);
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::AlterQueueRecordsRequest>
+                    for AlterQueueRecordsSvc<T> {
+                        type Response = super::AlterQueueRecordsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AlterQueueRecordsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as QueueService>::alter_queue_records(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AlterQueueRecordsSvc(inner);
                         let codec = crate::codec::SizedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -199,7 +199,10 @@ mod tests {
             (r"\\Q.", r"\Qx", "."),
         ] {
             let regex = compile(pattern).unwrap();
-            assert!(regex.is_match(matching) && !regex.is_match(other), "{pattern}");
+            assert!(
+                regex.is_match(matching) && !regex.is_match(other),
+                "{pattern}"
+            );
         }
     }
 

@@ -26,5 +26,9 @@ timberline_record::injected_bugs! {
         IgnoreHolder,
         /// A snapshot omits the finished ranges.
         SnapshotWithoutFinished,
+        /// An interrupted final attempt counts although the worker had other records.
+        BlameEveryRecord,
+        /// A new leader ignores the locks that its predecessor stored.
+        ForgetStoredLocks,
     ];
 }

@@ -11,6 +11,7 @@ pub mod bugs;
 pub mod coordinator;
 pub mod delivery;
 mod offsets;
+pub mod redriven;
 pub mod settings;
 
 /// The internal topic of the queue coordinators.

@@ -82,7 +82,7 @@ impl<T: Clone + Eq> Offsets<T> {
         parts
     }
 
-    fn count_within(&self, bounds: Range<i64>) -> i64 {
+    pub(super) fn count_within(&self, bounds: Range<i64>) -> i64 {
         self.within(bounds).map(|(range, _)| length(&range)).sum()
     }
 }

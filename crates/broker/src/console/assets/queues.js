@@ -78,6 +78,8 @@ export function renderOne(data, context) {
       fact("accepted", count(data.accepted)),
       fact("dead-lettered", count(data.dead_lettered), data.dead_letter_topic !== "" && [" in ", topicLink(data.dead_letter_topic, context)]),
       data.dead_letters_pending > 0 && fact("waiting to be dead-lettered", count(data.dead_letters_pending)),
+      data.awaiting_redrive > 0 && fact(data.shares_dead_letter_topic ? "await a redrive, at most" : "await a redrive", count(data.awaiting_redrive)),
+      data.discarded > 0 && fact("discarded", count(data.discarded)),
       data.dropped > 0 && fact("dropped", count(data.dropped)),
       data.lost > 0 && fact("lost to retention", count(data.lost))),
     partitions(data, context),

@@ -186,7 +186,10 @@ pub(in crate::kafka) async fn heartbeat(
             client.members().remove(&name);
             if request.member_epoch == JOIN_EPOCH {
                 let instance = request.instance_id.as_deref();
-                let topics = request.subscribed_topic_names.as_deref().unwrap_or_default();
+                let topics = request
+                    .subscribed_topic_names
+                    .as_deref()
+                    .unwrap_or_default();
                 (client.session).record_rejection(&request.group_id, instance, topics, &cause);
             }
         }

@@ -19,14 +19,23 @@ const RELEASE: i8 = 2;
 const REJECT: i8 = 3;
 const RENEW: i8 = 4;
 
-fn outcome(kind: i8, may_renew: bool) -> Result<Outcome, &'static str> {
+/// The properties of a request that decide what its acknowledgements mean.
+#[derive(Clone, Copy)]
+pub(super) struct Intent {
+    pub(super) may_renew: bool,
+    pub(super) closes: bool,
+}
+
+fn outcome(kind: i8, intent: Intent) -> Result<Outcome, &'static str> {
     match kind {
         // Every acquired offset has a record, so the client must have failed to read this one.
         GAP => Ok(Outcome::reject("the worker could not read the record")),
         ACCEPT => Ok(Outcome::Accept),
+        // franz-go also releases the records that it has only prefetched.
+        RELEASE if intent.closes => Ok(Outcome::Leave),
         RELEASE => Ok(Outcome::Release(None)),
         REJECT => Ok(Outcome::reject("")),
-        RENEW if may_renew => Ok(Outcome::Renew),
+        RENEW if intent.may_renew => Ok(Outcome::Renew),
         RENEW => Err("a renewal requires IsRenewAck"),
         _ => Err("an acknowledgement type is unknown"),
     }
@@ -34,7 +43,7 @@ fn outcome(kind: i8, may_renew: bool) -> Result<Outcome, &'static str> {
 
 fn parse(
     batches: &[&AcknowledgementBatch],
-    may_renew: bool,
+    intent: Intent,
 ) -> Result<Vec<(Range<i64>, Outcome)>, &'static str> {
     // No worker holds more records, so more ranges would only take memory.
     const RANGES_MAX: usize = 100_000;
@@ -55,7 +64,7 @@ fn parse(
             } else {
                 start + run.len() as i64
             };
-            parsed.push((start..end, outcome(run[0], may_renew)?));
+            parsed.push((start..end, outcome(run[0], intent)?));
             start = end;
             if parsed.len() > RANGES_MAX {
                 return Err("there are too many acknowledgements");
@@ -88,7 +97,7 @@ pub(super) async fn apply(
     session: &Session,
     worker: &QueueWorker,
     topics: &[AcknowledgeTopic],
-    may_renew: bool,
+    intent: Intent,
 ) -> Vec<((Uuid, i32), Result<(), ApiError>)> {
     let mut by_partition = BTreeMap::<_, Vec<_>>::new();
     for topic in topics {
@@ -105,7 +114,7 @@ pub(super) async fn apply(
     }
     let commits = by_partition.into_iter().map(|(key, batches)| {
         let parsed =
-            parse(&batches, may_renew).map_err(|flaw| ApiError::invalid("acknowledgements", flaw));
+            parse(&batches, intent).map_err(|flaw| ApiError::invalid("acknowledgements", flaw));
         let commit = parsed.and_then(|parsed| worker.acknowledge(session, key, parsed));
         async move {
             match commit {

@@ -15,7 +15,7 @@ use timberline_proto::error::ApiError;
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use super::acknowledgements::{self, acknowledgement_code, partition_code};
+use super::acknowledgements::{self, Intent, acknowledgement_code, partition_code};
 use super::sessions::{self, CLOSE_EPOCH, OPEN_EPOCH, Rejection, rejection};
 use crate::kafka::fetch::throttle;
 use crate::kafka::response::HandlerResult;
@@ -64,6 +64,13 @@ fn by_topic<P>(partitions: BTreeMap<(Uuid, i32), P>) -> BTreeMap<Uuid, Vec<P>> {
         topics.entry(topic).or_default().push(partition);
     }
     topics
+}
+
+fn intent(epoch: i32, may_renew: bool) -> Intent {
+    Intent {
+        may_renew,
+        closes: epoch == CLOSE_EPOCH,
+    }
 }
 
 fn invalid(message: &str) -> Rejection {
@@ -184,8 +191,13 @@ async fn try_fetch(
             .iter()
             .for_each(|number| worker.forget(topic.topic_id, *number));
     }
-    for (key, result) in
-        acknowledgements::apply(session, worker, &request.topics, request.is_renew_ack).await
+    for (key, result) in acknowledgements::apply(
+        session,
+        worker,
+        &request.topics,
+        intent(epoch, request.is_renew_ack),
+    )
+    .await
     {
         if let (Err(cause), Some(partition)) = (result, partitions.get_mut(&key)) {
             leaders.hint(&cause, &mut partition.current_leader);
@@ -284,7 +296,7 @@ async fn try_acknowledge(
         session,
         &share.worker,
         &request.topics,
-        request.is_renew_ack,
+        intent(epoch, request.is_renew_ack),
     )
     .await
     {

@@ -103,6 +103,21 @@ impl Sessions {
         std::ptr::from_ref(&*self.opened).addr()
     }
 
+    /// Whether closing the connection would release records.
+    pub(in crate::kafka) fn holds_records(&self) -> bool {
+        let own: Vec<_> = {
+            let (all, opened) = (self.registry.0.lock(), self.opened.lock());
+            let entries = opened.iter().filter_map(|key| all.get(key));
+            let own = entries.filter(|entry| entry.owner == self.id());
+            own.map(|entry| Arc::clone(&entry.session)).collect()
+        };
+        (own.iter()).any(|session| {
+            session
+                .try_lock()
+                .map_or(true, |mut session| session.worker.holds_records())
+        })
+    }
+
     /// Opens a session. The member keeps its records only if it uses the same connection as before,
     /// because otherwise it may not have received them.
     pub(super) async fn open(
@@ -110,7 +125,7 @@ impl Sessions {
         session: &Session,
         key: &Key,
     ) -> Result<OwnedMutexGuard<ShareSession>, Rejection> {
-        let worker = session.queue_worker(&key.0).map_err(rejection)?;
+        let worker = session.queue_worker(&key.0, &key.1).map_err(rejection)?;
         let (opened, _replaced) = {
             let (mut all, mut own) = (self.registry.0.lock(), self.opened.lock());
             match all.get(key) {

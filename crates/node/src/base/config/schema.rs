@@ -574,7 +574,7 @@ sections! {
 
     /// Starting and stopping.
     shutdown: ShutdownSection {
-        /// How long a drain waits for clients' streams to end before it closes them.
+        /// How long a drain waits for clients' streams to end before it closes them. Includes the wait for Kafka clients to finish their records of queues. A planned leader change waits for those as long, but at most 20 s.
         drain_timeout: Span = Span(10 * SECOND), Span(0) => Span(600 * SECOND);
     }
 }

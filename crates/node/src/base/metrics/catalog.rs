@@ -264,8 +264,10 @@ metrics! {
         "Time since the queue's oldest unfinished record was appended, or 0.";
     SHARE_GROUP_RECORDS: Gauge "timberline_share_group_records" ["group", "state"] Broker ("3 × `metrics.groups_max`")
         "Unfinished records by state: locked (held by a worker), retrying (in back-off), dead_letter_pending (not yet copied).";
-    SHARE_GROUP_FINISHED: Counter "timberline_share_group_finished_total" ["group", "outcome"] Broker ("5 × `metrics.groups_max`")
-        "Finished offsets by outcome: accepted, dead_lettered, dropped (no dead-letter topic), lost (deleted by retention or a trim), skipped (markers, aborted and compacted records). The totals survive failover.";
+    SHARE_GROUP_FINISHED: Counter "timberline_share_group_finished_total" ["group", "outcome"] Broker ("6 × `metrics.groups_max`")
+        "Finished offsets by outcome: accepted, dead_lettered, dropped (no dead-letter topic), lost (deleted by retention or a trim), skipped (markers, aborted and compacted records), discarded (by an operator). The totals survive failover.";
+    SHARE_GROUP_DEAD_LETTERS: Gauge "timberline_share_group_awaiting_redrive_records" ["group"] Broker ("`metrics.groups_max`")
+        "Records in the queue's dead-letter topic that its redrives have not handled. Includes those of others that share the topic.";
     SHARE_GROUP_WORKERS: Gauge "timberline_share_group_workers" ["group"] Broker ("`metrics.groups_max`") "Workers of the queue.";
     SHARE_GROUP_LIMITED: Gauge "timberline_share_group_limited_partitions" ["group"] Broker ("`metrics.groups_max`")
         "Partitions in which a limit or the order by key holds back records.";
@@ -274,7 +276,7 @@ metrics! {
     SHARE_GROUPS: Gauge "timberline_share_groups" [] Broker ("1")
         "Queues that this broker coordinates. Absent until the cluster has had a queue.";
     SHARE_GROUPS_MEMORY: Gauge "timberline_share_groups_memory_bytes" [] Broker ("1")
-        "Estimated memory of the queue state on this broker. Above 256 MiB, queues with many unfinished records read no new ones.";
+        "Estimated memory of the queue state on this broker, without read caches. Above 256 MiB, queues with many unfinished records read no new ones.";
 
     // Transactions.
     TRANSACTIONS_OPEN: Gauge "timberline_transactions_open" [] Broker ("1")

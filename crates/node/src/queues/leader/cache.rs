@@ -75,7 +75,11 @@ pub(super) fn key_hash(batch: &IndexedBatch, offset: i64) -> Option<u64> {
 
 /// Disjoint spans, by their first offsets.
 #[derive(Default)]
-pub(super) struct Cache(BTreeMap<i64, Span>);
+pub(super) struct Cache {
+    spans: BTreeMap<i64, Span>,
+    /// Whether the broker's caches are too large, so that only the spans needed next are kept.
+    pub(super) is_tight: bool,
+}
 
 impl Log for Cache {
     fn find(&self, offset: i64) -> Found {
@@ -90,7 +94,7 @@ impl Log for Cache {
 
 impl Cache {
     fn span(&self, offset: i64) -> Option<&Span> {
-        let (_, span) = self.0.range(..=offset).next_back()?;
+        let (_, span) = self.spans.range(..=offset).next_back()?;
         span.contains(offset).then_some(span)
     }
 
@@ -100,17 +104,17 @@ impl Cache {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.0.values().map(|span| span.bytes).sum()
+        self.spans.values().map(|span| span.bytes).sum()
     }
 
     pub(super) fn clear(&mut self) {
-        self.0.clear();
+        self.spans.clear();
     }
 
     /// The range without spans around an offset that is not loaded.
     pub(super) fn hole_around(&self, offset: i64) -> Range<i64> {
-        let before = self.0.range(..=offset).next_back();
-        let after = self.0.range(offset..).next();
+        let before = self.spans.range(..=offset).next_back();
+        let after = self.spans.range(offset..).next();
         before.map_or(0, |(_, span)| span.offsets.end)..after.map_or(i64::MAX, |(first, _)| *first)
     }
 
@@ -125,20 +129,28 @@ impl Cache {
             offset = delivery.next_ready(span.offsets.end)?;
         }
         // Reading ahead must not evict anything, or it could repeat forever.
-        let has_room = self.memory_bytes() < BYTES_MAX / 2 && self.0.len() < SPANS_MAX;
-        (has_room && !delivery.lacks_memory).then_some(offset)
+        let has_room = self.memory_bytes() < BYTES_MAX / 2 && self.spans.len() < SPANS_MAX;
+        (has_room && !self.is_tight).then_some(offset)
     }
 
     /// Adds a span that lies in a hole. Spans without ready records are evicted first, and later
     /// ones before earlier ones.
     pub(super) fn insert(&mut self, span: Span, delivery: &Delivery) {
-        let (added, next) = (span.offsets.start, delivery.next_ready(0));
-        self.0.insert(added, span);
-        let bytes_max = if delivery.lacks_memory { 0 } else { BYTES_MAX };
-        while self.memory_bytes() > bytes_max || self.0.len() > SPANS_MAX {
-            let spans = self.0.values().map(|span| &span.offsets);
+        let added = span.offsets.start;
+        // A concurrent read may have filled a part of the hole.
+        if self.span(added).is_none() && span.offsets.end <= self.hole_around(added).end {
+            self.spans.insert(added, span);
+            self.shrink(delivery, Some(added));
+        }
+    }
+
+    fn shrink(&mut self, delivery: &Delivery, added: Option<i64>) {
+        let bytes_max = if self.is_tight { 0 } else { BYTES_MAX };
+        while self.memory_bytes() > bytes_max || self.spans.len() > SPANS_MAX {
+            let spans = self.spans.values().map(|span| &span.offsets);
             let unneeded = spans.filter(|offsets| {
-                offsets.start != added && !next.is_some_and(|next| offsets.contains(&next))
+                Some(offsets.start) != added
+                    && !delivery.fronts().any(|(_, next)| offsets.contains(&next))
             });
             let rank = |offsets: &&Range<i64>| {
                 let ready = delivery.next_ready(offsets.start);
@@ -150,15 +162,18 @@ impl Cache {
             let Some(evicted) = unneeded.max_by_key(rank).map(|offsets| offsets.start) else {
                 return;
             };
-            self.0.remove(&evicted);
+            self.spans.remove(&evicted);
         }
     }
 
     /// Drops the spans that are finished or old.
     pub(super) fn evict(&mut self, delivery: &Delivery) {
         let now = Instant::now();
-        (self.0).retain(|_, span| {
+        self.spans.retain(|_, span| {
             now < span.read_at + AGE_MAX && delivery.has_unfinished(span.offsets.clone())
         });
+        if self.is_tight {
+            self.shrink(delivery, None);
+        }
     }
 }

@@ -52,6 +52,13 @@ impl Origin {
         Some((origin, text(OFFSET)?.parse().ok()?))
     }
 
+    /// Why a record became a dead letter.
+    pub(crate) fn reason(letter: &v1::Record) -> &str {
+        let header = letter.headers.iter().rfind(|header| header.key == MESSAGE);
+        let value = header.and_then(|header| header.value.as_deref());
+        std::str::from_utf8(value.unwrap_or_default()).unwrap_or_default()
+    }
+
     /// The original record, if the dead letter has its content.
     pub(crate) fn content(letter: &v1::Record) -> Option<v1::ProduceRecord> {
         let mut headers = letter.headers.clone();
@@ -103,15 +110,7 @@ impl Copier {
         if !self.copies_record {
             return Ok(Err("errors.deadletterqueue.copy.record.enable is false"));
         }
-        let Some(batch) = log.batch_with(offset)? else {
-            return Ok(Err("the record is no longer in its topic"));
-        };
-        let alone = batch.select(std::slice::from_ref(&(offset..offset + 1)));
-        let record = alone
-            .records(&Limits::stored())
-            .and_then(|mut all| all.next().transpose());
-        let record = record.map_err(|error| from_record(&error))?;
-        Ok(record.ok_or("the record is no longer in its topic"))
+        Ok((log.record_at(offset)?).ok_or("the record is no longer in its topic"))
     }
 
     /// Builds a batch with one record for each letter. With `may_stop`, only for the first letters
@@ -131,12 +130,13 @@ impl Copier {
             if may_stop && builder.encoded_len() >= BATCH_BYTES {
                 break;
             }
-            let added = self.origin.headers(letter);
+            let (added, mut is_crowded) = (self.origin.headers(letter), false);
             let copy = self.original(log, letter.offset)?.and_then(|mut record| {
                 (record.headers).retain(|header| !header.key.starts_with(PREFIX.as_bytes()));
                 record.headers.extend(added.clone());
                 let (key, value) = (record.key.as_deref(), record.value.as_deref());
                 let size = builder.encoded_len_with(self.now_ms, key, value, &record.headers);
+                is_crowded = size > BATCH_BYTES_MAX && builder.record_count() > 0;
                 let fits = size <= BATCH_BYTES_MAX
                     && record.headers.len() <= limits.max_headers_per_record;
                 if fits {
@@ -145,6 +145,10 @@ impl Copier {
                     Err("the record is too large")
                 }
             });
+            // The record may fit into a batch of its own.
+            if may_stop && is_crowded {
+                break;
+            }
             let (key, value, headers) = match copy {
                 Ok(record) => (record.key, record.value, record.headers),
                 Err(cause) => (None, None, [&added[..], &[header(OMITTED, cause)]].concat()),

@@ -38,6 +38,7 @@ pub(super) async fn load(
     let mut request = pb::LoadDelivery {
         topic_id: id_bytes(share.topic.id),
         partition: share.partition.number,
+        topic: share.topic.name.clone(),
         term: share.term,
         lease: rand::random::<u64>().max(1),
         ..pb::LoadDelivery::default()
@@ -80,7 +81,12 @@ pub(super) async fn load(
     }
     let valid_end = valid_end(share, header.written_term).await?;
     let (settings, ranges) = (settings_of(share), pages.into_iter().flatten());
-    let delivery = Delivery::load(settings, now(&share.host), &header, ranges, valid_end);
+    let mut delivery = Delivery::load(settings, now(&share.host), &header, ranges, valid_end);
+    // The queue has followed its topic's name to a restored topic, which never had the earlier offsets.
+    if let Some(restored) = (share.partition.restored.as_ref()).filter(|_| header.written_term == 0)
+    {
+        delivery.skip(0..restored.log_start);
+    }
     Ok((delivery, request.lease))
 }
 
@@ -127,11 +133,21 @@ async fn valid_end(share: &SharePartition, term: u64) -> Result<i64, ApiError> {
     if term == 0 || term >= share.term {
         return Ok(i64::MAX);
     }
-    // A restore appends some of the source's records again, in later terms.
+    let end = end_of_term(share, term).await?;
     let restored = share.partition.restored.as_ref();
-    if let Some(restored) = restored.filter(|restored| term < restored.first_term()) {
-        return Ok(restored.end);
+    let Some((restored, next_term)) = restored.and_then(|at| Some((at, at.restore_after(term)?)))
+    else {
+        return Ok(end);
+    };
+    // A restore appends the newest records again, in later terms. Only an earlier end of the term is
+    // the source's own.
+    match end < end_of_term(share, next_term - 1).await? {
+        true => Ok(end.min(restored.end)),
+        false => Ok(restored.end),
     }
+}
+
+async fn end_of_term(share: &SharePartition, term: u64) -> Result<i64, ApiError> {
     let end = with_log(share, move |log| {
         log.history()
             .end_of_term(term)

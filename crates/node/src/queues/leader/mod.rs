@@ -4,15 +4,19 @@
 //! the leadership ends. Workers use it synchronously (`partition`), while its task does all I/O:
 //!
 //! - `task`: timers, and the writes to the coordinator. `load`: the first read from the coordinator.
-//! - `cache`: the batches that are about to be delivered. `read`: reads them from the log.
+//! - `cache`: the batches that are about to be delivered. `fill`: loads them. `read`: reads the log.
 //! - `forwarder`: copies dead letters. `copies`: builds their batches.
+//! - `handover`: planned leader changes. `records`: single records, for operators.
 
 mod cache;
 mod copies;
+mod fill;
 mod forwarder;
+mod handover;
 mod load;
 mod partition;
 mod read;
+mod records;
 mod task;
 
 use std::collections::HashMap;
@@ -29,9 +33,11 @@ pub(crate) use self::copies::Origin;
 pub(crate) use self::forwarder::{COPY_PROBLEM, append};
 pub use self::partition::Commit;
 pub(crate) use self::partition::{Demand, Locked, SharePartition};
+pub(crate) use self::records::{KEY_BYTES_MAX, RECORDS_MAX};
 use super::coordinators::QueueCoordinators;
 use crate::access::AccessControl;
 use crate::base::backoff::Backoff;
+use crate::replication::handover::{Participant, Scope};
 use crate::replication::partition::TopicHandle;
 
 /// Maximum number of share partitions that a broker has loaded.
@@ -48,6 +54,8 @@ pub(crate) struct SharePartitions {
     pub(super) coordinators: Arc<QueueCoordinators>,
     access: Arc<AccessControl>,
     loaded: Mutex<HashMap<Key, Arc<SharePartition>>>,
+    /// The partitions whose leader is about to change. Locked after `loaded`.
+    pauses: Mutex<Vec<Scope>>,
 }
 
 impl SharePartitions {
@@ -55,11 +63,15 @@ impl SharePartitions {
         coordinators: &Arc<QueueCoordinators>,
         access: &Arc<AccessControl>,
     ) -> Arc<SharePartitions> {
-        Arc::new(SharePartitions {
+        let all = Arc::new(SharePartitions {
             coordinators: Arc::clone(coordinators),
             access: Arc::clone(access),
             loaded: Mutex::default(),
-        })
+            pauses: Mutex::default(),
+        });
+        let participant: Arc<dyn Participant> = all.clone();
+        (coordinators.host.replicas.handover).register(Arc::downgrade(&participant));
+        all
     }
 
     /// Returns a share partition of the current term, and begins to load it if necessary.
@@ -83,7 +95,7 @@ impl SharePartitions {
             let message = format!("this broker serves its limit of {LOADED_MAX} queue partitions");
             return Err(ApiError::new(Reason::Overloaded, message));
         }
-        let share = SharePartition::new(host, group, topic, partition);
+        let share = SharePartition::new(host, group, topic, partition, self.is_paused(&key));
         loaded.insert(key.clone(), Arc::clone(&share));
         let (all, served) = (Arc::clone(self), Arc::clone(&share));
         tokio::spawn(async move {
@@ -116,6 +128,10 @@ impl SharePartitions {
         self: &Arc<Self>,
         request: &pb::ActivateSharePartition,
     ) -> Result<(), ApiError> {
+        // Workers need the remaining room more.
+        if self.loaded.lock().len() >= LOADED_MAX / 2 {
+            return Ok(());
+        }
         let directory = &self.coordinators.host.replicas.directory;
         let topic = directory.by_id_bytes(&request.topic_id)?;
         self.open(&request.group_id.as_str().into(), &topic, request.partition)

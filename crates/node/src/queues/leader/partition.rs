@@ -14,8 +14,9 @@ use timberline_proto::internal as pb;
 use timberline_record::IndexedBatch;
 use timberline_state::machine::Now;
 use timberline_state::queues::delivery::{
-    Acquired, Delivery, Fetch, Found, Holdings, Log, Parting, WorkerId,
+    Acquired, Attempt, Delivery, Fetch, FinalAttempts, Found, Holdings, Log, Parting, WorkerId,
 };
+use timberline_state::queues::settings::QueueSettings;
 use tokio::sync::{Notify, watch};
 
 use super::cache::Cache;
@@ -36,7 +37,16 @@ pub(super) fn reloaded() -> ApiError {
     ApiError::new(Reason::Timeout, message)
 }
 
+/// Where a record is read from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    Local,
+    Store,
+}
+
 struct Attached {
+    /// Describes the worker to operators.
+    name: Arc<str>,
     is_native: bool,
     /// The worker gets records after this many synchronizations. The queue may have been reset
     /// while it had no workers, which only the coordinator knows.
@@ -51,6 +61,8 @@ pub(super) struct Inner {
     pub(super) delivery: Delivery,
     pub(super) is_loaded: bool,
     has_ended: bool,
+    /// Whether the locks are stored for the next leader.
+    pub(super) has_handed_over: bool,
     pub(super) cache: Cache,
     workers: HashMap<WorkerId, Attached>,
     /// When a worker last left with its locks, as each `Receive` call does.
@@ -60,13 +72,13 @@ pub(super) struct Inner {
     pub(super) requested: u64,
     pub(super) begun: u64,
     pub(super) completed: u64,
-    /// The offset that delivery waits for, and the next offset to read.
+    /// The offset that delivery waits for, and the next offset to read from each [`Source`].
     needed: Option<i64>,
-    pub(super) to_read: Option<i64>,
+    pub(super) to_read: [Option<i64>; 2],
     /// When the task's timer fires.
     pub(super) timer_ms: u64,
     pub(super) broker_lacks_memory: bool,
-    pub(super) read_problem: Option<String>,
+    pub(super) read_problems: [Option<String>; 2],
     pub(super) copy_problem: Option<String>,
 }
 
@@ -77,7 +89,17 @@ impl Inner {
         natives.max()
     }
 
+    pub(super) fn kafka_workers(&self) -> impl Iterator<Item = WorkerId> {
+        let workers = self.workers.iter().filter(|(_, worker)| !worker.is_native);
+        workers.map(|(id, _)| *id)
+    }
+
+    pub(super) fn name_of(&self, worker: WorkerId) -> Option<&str> {
+        Some(&self.workers.get(&worker)?.name)
+    }
+
     pub(super) fn install(&mut self, mut delivery: Delivery) {
+        delivery.is_paused = self.delivery.is_paused;
         self.workers
             .keys()
             .for_each(|worker| delivery.attach(*worker));
@@ -86,7 +108,11 @@ impl Inner {
 
     pub(super) fn status(&self) -> pb::LeaderStatus {
         let natives = self.workers.values().filter(|worker| worker.is_native);
-        let problem = self.copy_problem.as_ref().or(self.read_problem.as_ref());
+        let problem = self
+            .copy_problem
+            .iter()
+            .chain(self.read_problems.iter().flatten())
+            .next();
         let has_received = self
             .received_at
             .is_some_and(|at| at.elapsed() < RECEIVER_TIME);
@@ -100,6 +126,7 @@ impl Inner {
                 .map_or("", |limit| limit.name())
                 .to_owned(),
             problem: problem.cloned().unwrap_or_default(),
+            blocking_offset: self.delivery.blocking_offset(),
         }
     }
 
@@ -204,15 +231,17 @@ pub(crate) struct Locked {
     /// The batches that have the records, each with their offsets.
     pub(crate) batches: Vec<(Arc<IndexedBatch>, Vec<Range<i64>>)>,
     pub(crate) bytes: usize,
-    pub(crate) lock_ms: u32,
+    pub(crate) settings: Option<Arc<QueueSettings>>,
 }
 
 /// The result of a [`Demand`].
 #[derive(Default)]
 pub(crate) struct Supply {
     pub(crate) locked: Locked,
-    /// See `Acquisition::reached_final_attempt`. The worker is then not woken.
-    pub(crate) reached_final_attempt: bool,
+    /// See `Acquisition::final_attempt`.
+    pub(crate) final_attempt: Option<Attempt>,
+    /// Records are ready that this fetch may not take. The worker is then not woken.
+    pub(crate) is_held_back: bool,
     /// Records may be available after a read that is in progress.
     pub(crate) is_loading: bool,
 }
@@ -228,7 +257,7 @@ pub(crate) struct SharePartition {
     pub(super) progress: watch::Sender<Progress>,
     /// Wake the parts of the task.
     pub(super) writer: Notify,
-    pub(super) reader: Notify,
+    pub(super) readers: [Notify; 2],
     pub(super) forwarder: Notify,
     pub(super) timer: Notify,
 }
@@ -239,11 +268,13 @@ impl SharePartition {
         group: &Arc<str>,
         topic: &Arc<TopicHandle>,
         partition: Arc<Partition>,
+        is_paused: bool,
     ) -> Arc<SharePartition> {
-        let inner = Inner {
+        let mut inner = Inner {
             delivery: Delivery::new(Arc::default(), 0),
             is_loaded: false,
             has_ended: false,
+            has_handed_over: false,
             cache: Cache::default(),
             workers: HashMap::new(),
             received_at: None,
@@ -252,12 +283,13 @@ impl SharePartition {
             begun: 0,
             completed: 0,
             needed: None,
-            to_read: None,
+            to_read: [None; 2],
             timer_ms: 0,
             broker_lacks_memory: false,
-            read_problem: None,
+            read_problems: Default::default(),
             copy_problem: None,
         };
+        inner.delivery.is_paused = is_paused;
         Arc::new(SharePartition {
             host: Arc::clone(host),
             group: Arc::clone(group),
@@ -267,7 +299,7 @@ impl SharePartition {
             inner: Mutex::new(inner),
             progress: watch::Sender::default(),
             writer: Notify::new(),
-            reader: Notify::new(),
+            readers: Default::default(),
             forwarder: Notify::new(),
             timer: Notify::new(),
         })
@@ -308,14 +340,23 @@ impl SharePartition {
         self.advance(inner, now);
         inner.wake_one();
         let (delivery, has_workers) = (&inner.delivery, !inner.workers.is_empty());
-        inner.to_read =
-            (inner.needed.or_else(|| inner.cache.read_ahead(delivery))).filter(|_| has_workers);
+        // Even without workers the next offset is read, because a marker there is finished.
+        let ahead = || {
+            has_workers
+                .then(|| inner.cache.read_ahead(delivery))
+                .flatten()
+        };
+        let next = inner.needed.or_else(ahead);
+        let evicted = next.filter(|offset| *offset < self.partition.log.segments().local_start());
+        let local = next.filter(|_| evicted.is_none());
+        inner.to_read = [local, delivery.first_postponed().or(evicted)];
         for (is_due, part) in [
             (
                 delivery.has_write() || inner.requested > inner.begun,
                 &self.writer,
             ),
-            (inner.to_read.is_some(), &self.reader),
+            (inner.to_read[0].is_some(), &self.readers[0]),
+            (inner.to_read[1].is_some(), &self.readers[1]),
             (delivery.has_dead_letter_step(), &self.forwarder),
             (delivery.deadline_ms() < inner.timer_ms, &self.timer),
         ] {
@@ -334,9 +375,15 @@ impl SharePartition {
 
     /// Adds a worker. Returns false if the share partition has ended. `waker` is notified when a
     /// waiting worker should try again, and when the share partition ends.
-    pub(crate) fn attach(&self, worker: WorkerId, is_native: bool, waker: &Arc<Notify>) -> bool {
+    pub(crate) fn attach(
+        &self,
+        (worker, name): (WorkerId, &Arc<str>),
+        is_native: bool,
+        waker: &Arc<Notify>,
+    ) -> bool {
         self.edit(|inner, _| {
             let attached = Attached {
+                name: Arc::clone(name),
                 is_native,
                 synchronization: inner.request_synchronization(),
                 is_waiting: false,
@@ -350,10 +397,10 @@ impl SharePartition {
 
     /// Removes a worker. The result resolves when the coordinator knows.
     pub(crate) fn detach(&self, worker: WorkerId, mut parting: Parting) -> Commit {
-        // A broker that stops ends the connections, so the attempts have not failed.
-        if parting == Parting::Disconnected
-            && self.host.controller.lifecycle.phase() >= Phase::Draining
-        {
+        // A broker that stops ends the connections, so the attempts have not failed. Nor have those
+        // at a former leader.
+        let is_stopping = self.host.controller.lifecycle.phase() >= Phase::Draining;
+        if parting == Parting::Disconnected && is_stopping || !self.is_current() {
             parting = Parting::KeepsLocks;
         }
         self.edit(|inner, now| {
@@ -384,6 +431,10 @@ impl SharePartition {
         self.commit(0, number).wait().await
     }
 
+    pub(crate) fn number(&self) -> i32 {
+        self.partition.number
+    }
+
     pub(crate) fn is_loaded(&self) -> bool {
         self.inner.lock().is_loaded
     }
@@ -391,7 +442,7 @@ impl SharePartition {
     /// Changes the delivery state. The result is final once the commit resolves.
     ///
     /// # Errors
-    /// `LOCK_LOST` if the state is not loaded, in which case no record is locked.
+    /// `NO_LEADER` if the state is not loaded.
     pub(crate) fn change<T>(
         &self,
         change: impl FnOnce(&mut Delivery, Now) -> T,
@@ -399,7 +450,7 @@ impl SharePartition {
         self.edit(|inner, now| {
             if !inner.is_loaded {
                 return Err(ApiError::new(
-                    Reason::LockLost,
+                    Reason::NoLeader,
                     "the partition's leader changed",
                 ));
             }
@@ -410,6 +461,21 @@ impl SharePartition {
 
     pub(crate) fn holdings(&self, worker: WorkerId) -> Holdings {
         self.inner.lock().delivery.holdings(worker)
+    }
+
+    /// See [`Delivery::end_isolation`].
+    pub(crate) fn end_isolation(&self, worker: WorkerId) {
+        self.inner.lock().delivery.end_isolation(worker);
+    }
+
+    /// Whether a record is ready for one of these kinds of attempts.
+    pub(crate) fn has_ready(&self, kinds: &[Attempt]) -> bool {
+        let inner = self.inner.lock();
+        !inner.delivery.is_paused
+            && inner
+                .delivery
+                .fronts()
+                .any(|(kind, _)| kinds.contains(&kind))
     }
 
     /// Locks records for an attached worker, or adds the worker to those that wait.
@@ -423,7 +489,10 @@ impl SharePartition {
                 supply = acquire(inner, now, demand);
             }
             supply.is_loading = !is_admitted || inner.needed.is_some();
-            if !supply.locked.ranges.is_empty() || supply.reached_final_attempt {
+            let is_selective = demand.fetch.final_attempts != FinalAttempts::Stop;
+            supply.is_held_back = supply.final_attempt.is_some()
+                || is_selective && inner.delivery.next_ready(0).is_some();
+            if !supply.locked.ranges.is_empty() || supply.is_held_back {
                 inner.stop_waiting(worker);
             } else if let Some(attached) = inner.workers.get_mut(&worker)
                 && !std::mem::replace(&mut attached.is_waiting, true)
@@ -466,10 +535,11 @@ fn acquire(inner: &mut Inner, now: Now, demand: &Demand) -> Supply {
         end
     };
     let acquisition = inner.delivery.acquire(now, demand.fetch, cache, admit);
-    (locked.ranges, locked.lock_ms) = (acquisition.ranges, inner.delivery.settings().lock_ms);
+    locked.settings = Some(Arc::clone(inner.delivery.settings()));
+    locked.ranges = acquisition.ranges;
     Supply {
         locked,
-        reached_final_attempt: acquisition.reached_final_attempt,
-        is_loading: false,
+        final_attempt: acquisition.final_attempt,
+        ..Supply::default()
     }
 }

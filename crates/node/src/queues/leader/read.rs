@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use timberline_proto::error::{ApiError, Reason};
-use timberline_record::{Batch, BatchHeader, IndexedBatch};
+use timberline_record::{Batch, BatchHeader, IndexedBatch, Limits, Record};
 use timberline_storage::{check_file, remove_aborted};
 use timberline_tier::History;
 
@@ -23,6 +23,8 @@ pub(super) struct LogReader {
     history: History,
     partition: Arc<Partition>,
     latest: Option<Span>,
+    /// Whether [`LogReader::batch_with`] omits aborted records.
+    pub(super) hides_aborted: bool,
 }
 
 /// Runs blocking work on the log.
@@ -34,6 +36,7 @@ pub(super) async fn with_log<T: Send + 'static>(
         history: share.host.replicas.tier.lookups().history(&share.partition),
         partition: Arc::clone(&share.partition),
         latest: None,
+        hides_aborted: false,
     };
     let done = tokio::task::spawn_blocking(move || work(&mut reader)).await;
     done.map_err(|_| task_ended())?
@@ -113,6 +116,24 @@ impl LogReader {
         }
     }
 
+    /// Whether only tiered storage has an offset.
+    pub(super) fn is_evicted(&self, offset: i64) -> bool {
+        let segments = self.partition.log.segments();
+        (segments.log_start()..segments.local_start()).contains(&offset)
+    }
+
+    /// The record at an offset, if the log still has it.
+    pub(super) fn record_at(&mut self, offset: i64) -> Result<Option<Record>, ApiError> {
+        let Some(batch) = self.batch_with(offset)? else {
+            return Ok(None);
+        };
+        let alone = batch.select(std::slice::from_ref(&(offset..offset + 1)));
+        let record = alone
+            .records(&Limits::stored())
+            .and_then(|mut all| all.next().transpose());
+        record.map_err(|error| from_record(&error))
+    }
+
     /// The batch that has a record at an offset, if the log still has it. Ascending offsets share
     /// reads.
     pub(super) fn batch_with(&mut self, offset: i64) -> Result<Option<&IndexedBatch>, ApiError> {
@@ -126,7 +147,10 @@ impl LogReader {
             .as_ref()
             .is_some_and(|span| span.contains(offset))
         {
-            self.latest = Some(self.span(offset, retained, false)?);
+            self.latest = Some(match self.hides_aborted && offset < ends.stable {
+                true => self.span(offset, ends.log_start..ends.stable, true)?,
+                false => self.span(offset, retained, false)?,
+            });
         }
         let batch = self
             .latest

@@ -1,6 +1,5 @@
-//! The task of a share partition: its timers, its writes to the coordinator, and its reads.
+//! The task of a share partition: its timers, and its writes to the coordinator.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,10 +9,10 @@ use timberline_state::metadata::table::id_bytes;
 use tokio::time::{Instant, sleep};
 
 use super::BACKOFF;
+use super::fill::fill;
 use super::forwarder::forward;
 use super::load::{load, settings_of};
-use super::partition::{SharePartition, reloaded};
-use super::read::with_log;
+use super::partition::{SharePartition, Source, reloaded};
 use crate::access::AccessControl;
 use crate::base::api_errors;
 use crate::base::lifecycle::Phase;
@@ -39,7 +38,8 @@ pub(super) async fn serve(
     tokio::select! {
         reason = keep_time(&share, &coordinators) => reason,
         reason = Box::pin(load_and_write(&share, &coordinators)) => reason,
-        never = read(&share) => match never {},
+        never = fill(&share, Source::Local) => match never {},
+        never = fill(&share, Source::Store) => match never {},
         never = Box::pin(forward(&share, &access)) => match never {},
         () = share.host.controller.lifecycle.reached(Phase::Stopped) => api_errors::draining(),
     }
@@ -50,7 +50,8 @@ pub(super) async fn serve(
 async fn keep_time(share: &SharePartition, coordinators: &Arc<QueueCoordinators>) -> ApiError {
     let (replicas, partition) = (&share.host.replicas, &share.partition);
     let mut revisions = replicas.metadata.revisions();
-    let mut memory = MemoryUse::new(coordinators);
+    let mut memory = MemoryUse::of_state(coordinators);
+    let mut cache_memory = MemoryUse::of_cache(coordinators);
     let (signal, mut used_at) = (Signal::new(), Instant::now());
     partition.waiters().register(&signal, 0);
     loop {
@@ -72,8 +73,9 @@ async fn keep_time(share: &SharePartition, coordinators: &Arc<QueueCoordinators>
                 inner.cache.clear();
             }
             inner.cache.evict(&inner.delivery);
-            let is_over = memory.set(inner.delivery.memory_bytes() + inner.cache.memory_bytes());
-            inner.broker_lacks_memory = is_over;
+            inner.cache.is_tight = cache_memory.set(inner.cache.memory_bytes());
+            inner.broker_lacks_memory =
+                memory.set(inner.delivery.memory_bytes()) && !memory.is_small();
             inner.timer_ms = inner
                 .delivery
                 .deadline_ms()
@@ -171,50 +173,5 @@ async fn commit(
             }
         }
         backoff.wait().await;
-    }
-}
-
-/// Fills the cache.
-async fn read(share: &SharePartition) -> Infallible {
-    let mut backoff = BACKOFF;
-    loop {
-        let wanted = {
-            let mut inner = share.inner.lock();
-            if inner.to_read.is_none() {
-                inner.read_problem = None;
-            }
-            inner.to_read.map(|offset| {
-                let (hole, bounds) = (
-                    inner.cache.hole_around(offset),
-                    share.bounds(&inner.delivery),
-                );
-                let within = hole.start..hole.end.min(bounds.end);
-                (offset, within, inner.delivery.settings().read_committed)
-            })
-        };
-        let Some((offset, within, hides_aborted)) =
-            wanted.filter(|(at, within, _)| within.contains(at))
-        else {
-            share.reader.notified().await;
-            continue;
-        };
-        let span = with_log(share, move |log| log.span(offset, within, hides_aborted)).await;
-        let has_failed = span.is_err();
-        share.edit(|inner, _| match span {
-            Ok(span) => {
-                inner.read_problem = None;
-                if inner.delivery.settings().read_committed == hides_aborted {
-                    inner.cache.insert(span, &inner.delivery);
-                }
-            }
-            Err(error) => {
-                inner.read_problem =
-                    Some(format!("cannot read offset {offset}: {}", error.message));
-            }
-        });
-        match has_failed {
-            true => backoff.wait().await,
-            false => backoff.reset(),
-        }
     }
 }

@@ -31,6 +31,12 @@ impl Restored {
         }))
     }
 
+    /// The first term of the earliest restore after `term`, if there was one.
+    pub(crate) fn restore_after(&self, term: u64) -> Option<u64> {
+        let firsts = self.topic.origins.iter().map(|origin| origin.below_term);
+        firsts.filter(|first| term < *first).min()
+    }
+
     /// The term of the log's first entry. It exceeds every term of the origins.
     pub(crate) fn first_term(&self) -> u64 {
         let origin = self.topic.origins.first();

@@ -292,6 +292,57 @@ impl Audited for v1::RedriveQueueRequest {
     }
 }
 
+impl Audited for v1::AlterQueueRecordsRequest {
+    fn change(&self, _: &Session) -> Option<Change> {
+        let action = match self.action() {
+            v1::QueueRecordAction::Unspecified => "",
+            v1::QueueRecordAction::Retry => "retry",
+            v1::QueueRecordAction::Discard => "discard",
+            v1::QueueRecordAction::DeadLetter => "dead_letter",
+        };
+        let (offsets, force) = (list(&self.offsets), flags(&[("force", self.force)]));
+        Some(Change {
+            objects: self.group_id.clone(),
+            details: format!(
+                "{action} {}/{} offsets={offsets}{force}",
+                self.topic, self.partition
+            ),
+        })
+    }
+
+    fn items(response: &v1::AlterQueueRecordsResponse) -> Vec<Option<ItemError>> {
+        (response.results.iter().map(|result| result.error.clone())).collect()
+    }
+}
+
+impl Audited for v1::RedriveSelectionRequest {
+    fn change(&self, session: &Session) -> Option<Change> {
+        let mut change = self.redrive.clone().unwrap_or_default().change(session)?;
+        // A key is the content of a record, which the audit trail does not hold.
+        change.details += &flags(&[
+            ("by_key", self.key.is_some()),
+            ("by_reason", !self.reason.is_empty()),
+        ]);
+        change.details += &optional("since_ms", self.since_ms);
+        change.details += &optional("until_ms", self.until_ms);
+        change.details += &optional(
+            "topic",
+            Some(&self.source_topic).filter(|name| !name.is_empty()),
+        );
+        change.details += &optional("source_partition", self.source_partition);
+        change.details += &optional(
+            "offsets",
+            (!self.source_offsets.is_empty()).then(|| list(&self.source_offsets)),
+        );
+        change.details += &dry(self.validate_only);
+        Some(change)
+    }
+
+    fn items(response: &v1::RedriveQueueResponse) -> Vec<Option<ItemError>> {
+        v1::RedriveQueueRequest::items(response)
+    }
+}
+
 impl Audited for v1::AlterQuotaRequest {
     fn change(&self, _: &Session) -> Option<Change> {
         let quota = self.quota.clone().unwrap_or_default();

@@ -275,3 +275,35 @@ pub(super) async fn record_part(
         total_bytes: encoded.len() as u64,
     })
 }
+
+impl Session {
+    /// Fetches a record that is too large for one call between brokers. Returns `None` if retention
+    /// or compaction removes it meanwhile.
+    pub(crate) async fn record_in_parts(
+        &self,
+        leader: i32,
+        fetch: FetchOnceRequest,
+        timeout: Duration,
+    ) -> Result<Option<Record>, ApiError> {
+        let (mut encoded, mut total_bytes) = (Vec::new(), None);
+        loop {
+            let request = pb::RecordPartRequest {
+                fetch: Some(fetch.clone()),
+                start: encoded.len() as u64,
+            };
+            let response = match leader == self.node.topology.me() {
+                true => self.call(request).await?,
+                false => self.forward_to_broker(leader, &request, timeout).await?,
+            };
+            if response.part.is_empty()
+                || *total_bytes.get_or_insert(response.total_bytes) != response.total_bytes
+            {
+                return Ok(None);
+            }
+            encoded.extend_from_slice(&response.part);
+            if encoded.len() as u64 >= response.total_bytes {
+                return Ok(Record::decode(encoded.as_slice()).ok());
+            }
+        }
+    }
+}

@@ -206,6 +206,9 @@ calls! {
     "ResetQueue" local Audited Read Group(&q.group_id), v1::ResetQueueRequest => v1::ResetOffsetsResponse, queues::reset;
     "DeleteQueue" local Audited Delete Group(&q.group_id), v1::DeleteQueueRequest => v1::DeleteQueueResponse, queues::delete;
     "RedriveQueue" local Audited Read Group(&q.group_id), v1::RedriveQueueRequest => v1::RedriveQueueResponse, queues::redrive::redrive;
+    "RedriveSelection" local Audited Read Group(q.redrive.as_ref().map_or("", |of| &of.group_id)), v1::RedriveSelectionRequest => v1::RedriveQueueResponse, queues::redrive::redrive_selection;
+    "ListQueueRecords" local Reads Describe Group(&q.group_id), v1::ListQueueRecordsRequest => v1::ListQueueRecordsResponse, queues::records::list;
+    "AlterQueueRecords" local Audited Read Group(&q.group_id), v1::AlterQueueRecordsRequest => v1::AlterQueueRecordsResponse, queues::records::alter;
     "internal.CreateQueue" local Ordinary Alter Cluster, pb::QueueCommand => pb::QueueReply, groups::create_queue;
     "internal.Reopen" local Ordinary Read Group(&q.group_id), pb::ReopenRequest => pb::ReopenResponse, queues::redrive::reopen;
     // Transactions.

@@ -135,9 +135,11 @@ async fn grow_at(
     }
     let id = node.metadata.change(&request.request_id, plan).await?;
     node.controller.wait_for_leaders(id).await;
-    Ok(v1::AddPartitionsResponse {
-        topic: info_by_id(node, id),
-    })
+    let topic = info_by_id(node, id);
+    if let Some(topic) = &topic {
+        Box::pin(session.warn_of_ordered_queues(&topic.name)).await;
+    }
+    Ok(v1::AddPartitionsResponse { topic })
 }
 
 pub(super) async fn trim(

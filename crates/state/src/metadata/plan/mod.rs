@@ -37,7 +37,9 @@ pub use partitions::{
 };
 pub use timberline_proto::levels::*;
 
-pub use queues::{check_queues_enabled, configure_group, dead_letter_topic};
+pub use queues::{
+    check_queue_operations_enabled, check_queues_enabled, configure_group, dead_letter_topic,
+};
 #[cfg(test)]
 pub use recover::SelectedSurvivor;
 pub use recover::{

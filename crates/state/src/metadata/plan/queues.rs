@@ -6,7 +6,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 use timberline_proto::v1::AlterQueueConfigRequest;
 
-use super::{CONFIG_CHANGES_MAX, QUEUES_LEVEL};
+use super::{CONFIG_CHANGES_MAX, QUEUE_OPERATIONS_LEVEL, QUEUES_LEVEL};
 use crate::metadata::table::{Table, Topic};
 use crate::queues::settings::{self, DEAD_LETTER_TOPIC};
 use crate::topic::config::{Defaults, TopicConfig};
@@ -23,6 +23,18 @@ pub fn check_queues_enabled(table: &Table) -> Result<(), ApiError> {
     }
     let message = format!(
         "queues (share groups) require feature level {QUEUES_LEVEL}; see `timberline cluster level`"
+    );
+    Err(ApiError::new(Reason::NotSupported, message))
+}
+
+/// # Errors
+/// `NOT_SUPPORTED` below [`QUEUE_OPERATIONS_LEVEL`].
+pub fn check_queue_operations_enabled(table: &Table, operation: &str) -> Result<(), ApiError> {
+    if table.feature_level() >= QUEUE_OPERATIONS_LEVEL {
+        return Ok(());
+    }
+    let message = format!(
+        "{operation} requires feature level {QUEUE_OPERATIONS_LEVEL}; see `timberline cluster level`"
     );
     Err(ApiError::new(Reason::NotSupported, message))
 }

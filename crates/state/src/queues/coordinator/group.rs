@@ -1,6 +1,6 @@
 //! One share group's state, the records that change it, and its description.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 use timberline_proto::internal::{self as pb, share_record::Change};
@@ -31,6 +31,12 @@ pub(super) struct Group {
     pub(super) members: BTreeMap<String, Member>,
     pub(super) partitions: BTreeMap<Key, Stored>,
     pub(super) redriven: BTreeMap<Key, v1::RedrivePosition>,
+    /// The names of the topics that the queue reads. A name outlives its topic.
+    pub(super) subscribed: BTreeSet<String>,
+    /// The revision in which new partitions were last looked for, and whether names were stored.
+    pub(super) followed: Option<(u64, bool)>,
+    /// The ID and the end of the lease of a redrive.
+    pub(super) redrive_lease: Option<(u64, u64)>,
     /// The estimated memory of the members and the partitions' ranges.
     pub(super) memory_bytes: usize,
 }
@@ -79,6 +85,8 @@ impl Group {
                 let key = (topic_of(&position.topic_id), position.partition);
                 self.redriven.insert(key, position.clone());
             }
+            Change::Subscribed(name) => drop(self.subscribed.insert(name.clone())),
+            Change::Unsubscribed(name) => drop(self.subscribed.remove(name)),
             Change::Deleted(_) => *self = Group::default(),
         }
     }
@@ -123,6 +131,9 @@ impl Group {
         for member in self.members.values() {
             emit(Change::Member(member.stored.clone()));
         }
+        for name in &self.subscribed {
+            emit(Change::Subscribed(name.clone()));
+        }
         for position in self.redriven.values() {
             emit(Change::Redriven(position.clone()));
         }
@@ -160,6 +171,20 @@ impl Group {
             .values()
             .filter_map(|stored| stored.status(now));
         reported.any(|status| status.locked > 0)
+    }
+
+    pub(super) fn reads(&self, topic: TopicId) -> bool {
+        let mut partitions = self.partitions.range((topic, 0)..=(topic, i32::MAX));
+        partitions.next().is_some()
+    }
+
+    /// The topics that have state, in the order of their IDs.
+    pub(super) fn topics(&self) -> impl Iterator<Item = TopicId> {
+        let first = self.partitions.keys().next().map(|(topic, _)| *topic);
+        std::iter::successors(first, |topic| {
+            let later = self.partitions.range((*topic, i32::MAX)..);
+            later.map(|((next, _), _)| *next).find(|next| next != topic)
+        })
     }
 
     /// The partition count with which the group began to read a topic.

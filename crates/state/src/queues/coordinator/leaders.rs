@@ -12,6 +12,10 @@ const PARTITIONS_MAX: usize = 10_000;
 /// A group's leaders read fewer records once its state takes this much memory, which is about a
 /// million ranges.
 const GROUP_BYTES_MAX: usize = 80 << 20;
+/// A group with less state continues although others have exhausted the broker's memory.
+const SMALL_GROUP_BYTES: usize = 1 << 20;
+/// A redrive that does not renew its lease for this long has failed.
+const REDRIVE_LEASE_MS: u64 = 15_000;
 
 fn fenced() -> pb::QueueReply {
     pb::QueueReply {
@@ -21,7 +25,7 @@ fn fenced() -> pb::QueueReply {
 }
 
 impl Editor<'_> {
-    fn check_room(&self, added: usize) -> Result<(), ApiError> {
+    pub(super) fn check_room(&self, added: usize) -> Result<(), ApiError> {
         if self.group.partitions.len() + added <= PARTITIONS_MAX {
             return Ok(());
         }
@@ -35,7 +39,7 @@ impl Editor<'_> {
 
     fn accepted(&self) -> pb::QueueReply {
         pb::QueueReply {
-            is_full: self.is_full(),
+            is_full: self.is_full() && self.group.memory_bytes > SMALL_GROUP_BYTES,
             ..pb::QueueReply::default()
         }
     }
@@ -43,6 +47,9 @@ impl Editor<'_> {
     /// Returns a page of the state. The first page also grants the lease.
     pub(super) fn load(&mut self, load: pb::LoadDelivery) -> Result<pb::QueueReply, ApiError> {
         let key = (topic_of(&load.topic_id), load.partition);
+        if let Some(initial) = load.initial {
+            self.start_new_partitions(key.0, &load.topic, initial.topic_partitions);
+        }
         let known = self
             .group
             .partitions
@@ -80,6 +87,7 @@ impl Editor<'_> {
                 sequence: 0,
                 ..header
             }));
+            self.remember(key.0, &load.topic);
         }
         let stored = self.group.partitions.get(&key);
         let Some(stored) = stored.filter(|stored| stored.header.lease == load.lease) else {
@@ -161,6 +169,29 @@ impl Editor<'_> {
                 clears: true,
                 ..wanted
             }));
+        }
+        for topic in reset.topics {
+            self.remember(topic_of(&topic.topic_id), &topic.topic);
+        }
+        Ok(())
+    }
+
+    /// # Errors
+    /// `OVERLOADED` if another redrive has the lease, or may have had it since it was acquired.
+    pub(super) fn lease_redrive(&mut self, request: pb::RedriveLease) -> Result<(), ApiError> {
+        use pb::redrive_lease::Action;
+        let (lease, now_ms) = (&mut self.group.redrive_lease, self.now.mono_ms);
+        let is_own = lease.is_some_and(|(id, _)| id == request.id);
+        let is_free = lease.is_none_or(|(_, until_ms)| until_ms <= now_ms);
+        match request.action() {
+            Action::Release => *lease = lease.filter(|_| !is_own),
+            action if is_own || is_free && action == Action::Acquire => {
+                *lease = Some((request.id, now_ms + REDRIVE_LEASE_MS));
+            }
+            _ => {
+                let message = "another redrive of the queue is in progress";
+                return Err(ApiError::new(Reason::Overloaded, message));
+            }
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 //!
 //! It stores the members of share groups, and the delivery state that partition leaders write.
 //! `group` applies records, `members` handles heartbeats, `leaders` handles loads, writes and
-//! resets, and `stored` holds one share partition.
+//! resets, `topics` follows the cluster's topics, and `stored` holds one share partition.
 //!
 //! **Invariants.** Only the latest load of a share partition may write, each write is applied once
 //! and in order, and a load never comes from an older term than its predecessor. A reset ends the
@@ -14,6 +14,7 @@ mod members;
 mod stored;
 #[cfg(test)]
 mod tests;
+mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,6 +33,8 @@ use crate::machine::{Now, Output, StateMachine};
 
 /// Maximum number of groups per coordinator.
 const GROUPS_MAX: usize = 10_000;
+/// Maximum number of topics in a queue's summary.
+const SUMMARY_TOPICS_MAX: usize = 100;
 /// Interval between checks for expired members and groups.
 const SWEEP_MS: u64 = 500;
 
@@ -61,6 +64,8 @@ pub struct ShareGroups {
     effects: Vec<Effect>,
     /// Whether the broker's memory for queues is exhausted.
     pub lacks_memory: bool,
+    /// Whether the feature level permits storing the names of topics.
+    pub remembers_topics: bool,
     pub bug: Option<Bug>,
 }
 
@@ -72,6 +77,7 @@ struct Editor<'a> {
     topics: &'a Topics,
     records: &'a mut Vec<(Vec<u8>, bool)>,
     has_written: bool,
+    remembers_topics: bool,
     lacks_memory: bool,
     bug: Option<Bug>,
 }
@@ -111,6 +117,7 @@ impl ShareGroups {
             records: Vec::new(),
             effects: Vec::new(),
             lacks_memory: false,
+            remembers_topics: false,
             bug: None,
         }
     }
@@ -149,6 +156,7 @@ impl ShareGroups {
     pub fn replay_restore(&mut self, now_ms: i64) {
         for group in self.groups.values_mut() {
             group.members.clear();
+            (group.partitions.values_mut()).for_each(stored::Stored::restore);
             group.recount();
             group.state.used_at_ms = now_ms;
         }
@@ -196,6 +204,7 @@ impl ShareGroups {
             topics: &self.topics,
             records: &mut self.records,
             has_written: false,
+            remembers_topics: self.remembers_topics,
             lacks_memory: self.lacks_memory,
             bug: self.bug,
         })
@@ -220,6 +229,11 @@ impl ShareGroups {
                 let summaries = self.groups.iter().map(|(id, group)| v1::QueueSummary {
                     group_id: id.clone(),
                     workers: group.workers(now),
+                    topics: (group.topics().filter_map(|topic| self.topics.get(topic)))
+                        .take(SUMMARY_TOPICS_MAX)
+                        .map(|topic| topic.name.to_string())
+                        .collect(),
+                    ..v1::QueueSummary::default()
                 });
                 reply.queues = summaries.collect();
                 return Ok(reply);
@@ -236,6 +250,7 @@ impl ShareGroups {
             self.edit(now, id)?.record_use();
         }
         let mut editor = self.edit(now, id)?;
+        editor.follow_topics();
         match command.kind {
             Some(Kind::Heartbeat(heartbeat)) => return editor.heartbeat(heartbeat),
             Some(Kind::Load(load)) => return editor.load(load),
@@ -248,13 +263,17 @@ impl ShareGroups {
             }
             Some(Kind::Reset(reset)) => editor.reset(reset)?,
             Some(Kind::Redriven(position)) => editor.write(Change::Redriven(position)),
+            Some(Kind::RedriveLease(lease)) => editor.lease_redrive(lease)?,
             Some(Kind::Delete(delete)) => {
                 editor.check_unused()?;
                 if delete.topic_ids.is_empty() {
                     self.delete(id);
                 } else {
-                    let removed = delete.topic_ids.into_iter().map(Change::TopicRemoved);
-                    removed.for_each(|change| editor.write(change));
+                    for id in delete.topic_ids {
+                        let topic = editor.topics.get(group::topic_of(&id));
+                        editor.write(Change::TopicRemoved(id));
+                        topic.inspect(|topic| editor.remember(topic.id, &topic.name));
+                    }
                 }
             }
             Some(Kind::List(_)) | None => {}
@@ -291,6 +310,7 @@ impl ShareGroups {
         let Ok(mut editor) = self.edit(now, id) else {
             return;
         };
+        editor.follow_topics();
         let members = editor.group.members.iter();
         let silent = members.filter(|(_, member)| member.deadline_ms <= now.mono_ms);
         for member in silent.map(|(id, _)| id.clone()).collect::<Vec<_>>() {

@@ -1,5 +1,6 @@
 //! The stored delivery state of one share partition.
 
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -23,6 +24,10 @@ enum State {
         failures: u16,
         delay_ms: u32,
         at_ms: i64,
+        /// The time is the end of a lock with this token, not of a back-off.
+        lock: Option<NonZeroU64>,
+        is_suspect: bool,
+        was_closed: bool,
     },
     /// The reason is behind a thin pointer, which keeps every state small.
     Dead(u16, Arc<String>),
@@ -56,12 +61,20 @@ impl Stored {
             self.count(stored.state(), stored.count);
             self.remove(range.clone());
             let failures = u16::try_from(stored.deliveries).unwrap_or(u16::MAX);
+            let lock = stored.lock_token.and_then(NonZeroU64::new);
             let state = match stored.state() {
-                DeliveryState::Available if failures == 0 => continue,
+                DeliveryState::Available
+                    if failures == 0 && lock.is_none() && !stored.is_suspect =>
+                {
+                    continue;
+                }
                 DeliveryState::Available => State::Retry {
                     failures,
                     delay_ms: stored.delay_ms,
                     at_ms: stored.retry_at_ms,
+                    lock,
+                    is_suspect: stored.is_suspect,
+                    was_closed: stored.was_closed,
                 },
                 DeliveryState::Dead => {
                     self.dead += length(&range).max(0);
@@ -104,6 +117,7 @@ impl Stored {
             DeliveryState::Dropped => &mut totals.dropped,
             DeliveryState::Lost => &mut totals.lost,
             DeliveryState::Skipped => &mut totals.skipped,
+            DeliveryState::Discarded => &mut totals.discarded,
         };
         *total = total.saturating_add(count);
     }
@@ -116,6 +130,20 @@ impl Stored {
             self.ranges.set(range, state);
         }
         self.header.lease = 0;
+    }
+
+    /// The state was restored. Its locks end, because their workers belong to another cluster.
+    pub(super) fn restore(&mut self) {
+        // Term 0 would mean that the queue has found the topic only after its restore.
+        self.header.written_term = self.header.written_term.max(1);
+        for (range, mut state) in self.ranges.take(ALL) {
+            if let State::Retry { at_ms, lock, .. } = &mut state
+                && lock.take().is_some()
+            {
+                *at_ms = 0;
+            }
+            self.ranges.set(range, state);
+        }
     }
 
     /// The ranges from an offset on.
@@ -132,7 +160,12 @@ impl Stored {
                     failures,
                     delay_ms,
                     at_ms,
+                    lock,
+                    is_suspect,
+                    was_closed,
                 } => {
+                    stored.was_closed = *was_closed;
+                    (stored.lock_token, stored.is_suspect) = (lock.map(u64::from), *is_suspect);
                     stored.deliveries = (*failures).into();
                     (stored.delay_ms, stored.retry_at_ms) = (*delay_ms, *at_ms);
                 }
@@ -158,8 +191,7 @@ impl Stored {
 
     pub(super) fn describe(&self, now: Now) -> v1::QueuePartition {
         let status = self.status(now).cloned().unwrap_or_default();
-        let is_retrying =
-            |state: &State| matches!(state, State::Retry { at_ms, .. } if *at_ms > now.wall_ms);
+        let is_retrying = |state: &State| matches!(state, State::Retry { at_ms, lock: None, .. } if *at_ms > now.wall_ms);
         v1::QueuePartition {
             topic_id: self.header.topic_id.clone(),
             partition: self.header.partition,
@@ -172,6 +204,8 @@ impl Stored {
             workers: status.workers,
             limit: status.limit,
             problem: status.problem,
+            blocking_offset: status.blocking_offset,
+            term: self.header.term.max(self.header.written_term),
             ..v1::QueuePartition::default()
         }
     }

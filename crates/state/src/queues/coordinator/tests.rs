@@ -115,9 +115,15 @@ impl Coordinator {
         let partitions = vec![pb::DeliveryHeader {
             topic_id: TOPIC_ID.into(),
             start_offset,
+            topic_partitions: 1,
             ..pb::DeliveryHeader::default()
         }];
-        self.send(true, Kind::Reset(pb::ResetDelivery { partitions }))
+        let topics = vec![v1::TopicPartitions {
+            topic_id: TOPIC_ID.into(),
+            topic: "t".to_owned(),
+            partitions: Vec::new(),
+        }];
+        self.send(true, Kind::Reset(pb::ResetDelivery { partitions, topics }))
     }
 
     fn describe(&mut self) -> Option<v1::DescribeQueueResponse> {
@@ -198,6 +204,123 @@ fn large_subscriptions_are_counted_and_rejected_while_memory_is_short() {
     assert_eq!(coordinator.state.memory_bytes(), 0);
 }
 
+impl Coordinator {
+    /// Makes `t` the only topic, and returns the queue's partitions with their start offsets.
+    fn set_topic(&mut self, id: u8, partitions: usize) -> Vec<(u8, i32, i64)> {
+        let mut topics = Topics::new(self.state.topics.revision + 1);
+        topics.insert(crate::groups::topics::TopicView {
+            id: TopicId(u128::from_be_bytes([id; 16])),
+            name: "t".into(),
+            internal: false,
+            racks: vec![Box::default(); partitions],
+        });
+        self.state.topics = Arc::new(topics);
+        let deleted = self.state.unknown_topics();
+        self.state.input(self.now, Input::TopicsDeleted(deleted));
+        let partitions = self.describe().unwrap().partitions.into_iter();
+        (partitions.map(|at| (at.topic_id[0], at.partition, at.start_offset))).collect()
+    }
+}
+
+#[test]
+fn added_partitions_and_recreated_topics_start_at_zero_without_a_worker() {
+    for remembers in [true, false] {
+        let mut coordinator = Coordinator::new();
+        coordinator.state.remembers_topics = remembers;
+        coordinator.reset(5);
+        assert_eq!(coordinator.set_topic(7, 2), [(7, 0, 5), (7, 1, 0)]);
+        let mut successor = Coordinator::replaying(&coordinator.log);
+        let expected = [(8, 0, 0)].repeat(remembers.into());
+        assert_eq!(successor.set_topic(8, 1), expected);
+    }
+}
+
+#[test]
+fn a_restored_partition_that_no_leader_has_loaded_predates_its_restored_log() {
+    let mut coordinator = Coordinator::new();
+    coordinator.reset(0);
+    coordinator.state.replay_restore(0);
+    assert_eq!(coordinator.load(9, 1).header.unwrap().written_term, 1);
+}
+
+#[test]
+fn a_topic_whose_progress_was_deleted_is_not_followed() {
+    let mut coordinator = Coordinator::new();
+    coordinator.state.remembers_topics = true;
+    coordinator.reset(5);
+    coordinator.set_topic(7, 1);
+    let topic_ids = vec![TOPIC_ID.into()];
+    coordinator.send(false, Kind::Delete(pb::DeleteShareGroup { topic_ids }));
+    assert_eq!(coordinator.set_topic(7, 2), []);
+    assert_eq!(coordinator.set_topic(8, 1), []);
+}
+
+#[test]
+fn one_redrive_runs_at_a_time() {
+    use pb::redrive_lease::Action::{Acquire, Release, Renew};
+    let mut coordinator = Coordinator::new();
+    for (wait_ms, id, action, succeeds) in [
+        (0, 1, Acquire, true),
+        (0, 2, Acquire, false),
+        (0, 2, Release, true),
+        (0, 1, Renew, true),
+        (15_000, 2, Acquire, true),
+        (0, 2, Release, true),
+        (0, 1, Renew, false),
+    ] {
+        coordinator.wait(wait_ms);
+        let lease = pb::RedriveLease {
+            id,
+            action: action.into(),
+        };
+        let reply = coordinator.send(true, Kind::RedriveLease(lease));
+        assert_eq!(reply.error.is_none(), succeeds, "{id} {action:?}");
+    }
+}
+
+#[test]
+fn the_second_format_of_the_log_opens() {
+    let log = messages(include_str!("../../../tests/fixtures/queues-v2/log.hex"));
+    let mut snapshot = Vec::new();
+    (Coordinator::replaying(&log).state).snapshot(&mut |record| snapshot.push(record));
+    for records in [log, snapshot] {
+        let mut coordinator = Coordinator::replaying(&records);
+        assert_eq!(
+            Vec::from_iter(&coordinator.state.groups["jobs"].subscribed),
+            ["t"]
+        );
+        let described = coordinator.describe().unwrap();
+        assert_eq!(
+            described.redriven[0].handled,
+            [v1::OffsetRange { from: 4, to: 6 }]
+        );
+        let partition = &described.partitions[0];
+        assert_eq!(
+            (partition.totals.unwrap().discarded, partition.retrying),
+            (1, 0)
+        );
+        let locks = |coordinator: &mut Coordinator| {
+            let ranges = coordinator.load(9, 9).ranges.into_iter();
+            Vec::from_iter(ranges.map(|at| {
+                (
+                    at.lock_token,
+                    at.retry_at_ms,
+                    at.is_suspect && at.was_closed,
+                )
+            }))
+        };
+        let mut expected = [
+            (Some(77), 1_800_000_030_000, false),
+            (None, 0, true),
+            (None, 0, false),
+        ];
+        assert_eq!(locks(&mut coordinator), expected);
+        coordinator.state.replay_restore(0);
+        expected[0] = (None, 0, false);
+        assert_eq!(locks(&mut coordinator), expected);
+    }
+}
+
 /// Decodes a fixture with one hexadecimal message on each line.
 fn messages(fixture: &str) -> Vec<Vec<u8>> {
     let byte = |digits| u8::from_str_radix(std::str::from_utf8(digits).unwrap(), 16).unwrap();
@@ -231,6 +354,7 @@ fn the_first_format_of_the_log_opens() {
         dropped: 1,
         lost: 2,
         skipped: 1,
+        discarded: 0,
     };
     assert_eq!(described.partitions[0].totals, Some(totals));
     assert!(coordinator.load(3, 1).is_fenced);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use timberline_proto::internal::{self as pb, DeliveryState};
 
+use super::locks::Lock;
 use super::{Delivery, Waiting};
 use crate::machine::Now;
 use crate::queues::bugs::Bug;
@@ -22,6 +23,13 @@ pub(super) enum Change {
         delay_ms: u32,
         /// The end of the back-off, in monotonic time and in cluster time.
         until_ms: u64,
+        at_ms: i64,
+    },
+    /// The records stay locked. With the remaining time, and the expiry in cluster time.
+    Locked {
+        failures: u16,
+        token: u64,
+        left_ms: u32,
         at_ms: i64,
     },
     /// With the attempts and the reason.
@@ -87,6 +95,10 @@ impl Changes {
         self.unlocked
     }
 
+    pub(super) fn pending(&self) -> impl Iterator<Item = (&Range<i64>, &Change)> {
+        self.queue.iter().map(|entry| (&entry.range, &entry.change))
+    }
+
     pub(super) fn made(&self) -> u64 {
         self.committed + self.queue.len() as u64
     }
@@ -150,19 +162,25 @@ impl Delivery {
         self.unfinished.set(unlisted.clone(), ());
         self.make_available(unlisted, 0);
         let failures = u16::try_from(stored.deliveries).unwrap_or(u16::MAX);
+        if stored.is_suspect {
+            self.suspects.set(range.clone(), stored.was_closed);
+        }
+        // A clock that was set back must not lengthen the delay.
+        let left_ms = stored.retry_at_ms.saturating_sub(now.wall_ms);
+        let left_ms = left_ms.clamp(0, stored.delay_ms.into()) as u32;
+        let token = (stored.lock_token).filter(|_| !self.settings.has_bug(Bug::ForgetStoredLocks));
+        if let Some(token) = token.filter(|_| left_ms > 0) {
+            self.unfinished.set(range.clone(), ());
+            let until_ms = now.mono_ms + u64::from(left_ms);
+            let lock =
+                Lock::inherited(token, failures.saturating_add(1), until_ms, stored.delay_ms);
+            return self.lock(now, range, lock);
+        }
         let change = match stored.state() {
             DeliveryState::Available if self.settings.has_bug(Bug::ForgetRetryTimes) => {
                 Change::retry(now, failures, 0)
             }
-            DeliveryState::Available => {
-                // A clock that was set back must not lengthen the delay.
-                let left_ms = stored.retry_at_ms.saturating_sub(now.wall_ms);
-                Change::retry(
-                    now,
-                    failures,
-                    left_ms.clamp(0, stored.delay_ms.into()) as u32,
-                )
-            }
+            DeliveryState::Available => Change::retry(now, failures, left_ms),
             DeliveryState::Dead => Change::Dead(failures, stored.reason.as_str().into()),
             _ => return,
         };
@@ -179,6 +197,7 @@ impl Delivery {
             self.unblock_successors(range.clone());
         }
         self.unfinished.remove(range.clone());
+        self.suspects.remove(range.clone());
         (self.changes).push(range, Change::Finished(outcome), was_locked);
     }
 
@@ -244,12 +263,25 @@ impl Delivery {
                     (stored.deliveries, stored.delay_ms) = ((*failures).into(), *delay_ms);
                     stored.retry_at_ms = if *delay_ms > 0 { *at_ms } else { 0 };
                 }
+                Change::Locked {
+                    failures,
+                    token,
+                    left_ms,
+                    at_ms,
+                } => {
+                    (stored.deliveries, stored.lock_token) = ((*failures).into(), Some(*token));
+                    (stored.delay_ms, stored.retry_at_ms) = (*left_ms, *at_ms);
+                }
                 Change::Dead(attempts, reason) => {
                     stored.set_state(DeliveryState::Dead);
                     (stored.deliveries, stored.reason) = ((*attempts).into(), reason.to_string());
                 }
                 Change::Reopened(_) | Change::Unread => {}
             }
+            let marks = self.suspects.within(entry.range.clone());
+            let was_closed = marks.map(|(_, was_closed)| *was_closed).min();
+            (stored.is_suspect, stored.was_closed) =
+                (was_closed.is_some(), was_closed == Some(true));
             changes.start = changes.start.min(stored.first);
             update.ranges.push(stored);
         }
@@ -278,7 +310,10 @@ impl Delivery {
 
     fn apply(&mut self, now: Now, range: Range<i64>, change: Change) {
         match change {
-            Change::Finished(DeliveryState::Finished) | Change::Unread | Change::Forwarding(_) => {}
+            Change::Finished(DeliveryState::Finished)
+            | Change::Locked { .. }
+            | Change::Unread
+            | Change::Forwarding(_) => {}
             Change::Finished(_) => self.unblock_successors(range),
             Change::Retry {
                 failures, until_ms, ..

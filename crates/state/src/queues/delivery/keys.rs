@@ -35,8 +35,13 @@ impl KeyIndex {
 
     /// Whether an earlier record with the same key is unfinished.
     pub(super) fn is_blocked(&self, offset: i64) -> bool {
-        let key = self.keys.get(&offset);
-        key.is_some_and(|key| self.first.get(key) != Some(&offset))
+        self.blocker(offset).is_some()
+    }
+
+    /// The first record of this record's key, if that is another one.
+    pub(super) fn blocker(&self, offset: i64) -> Option<i64> {
+        let first = self.first.get(self.keys.get(&offset)?);
+        first.copied().filter(|first| *first != offset)
     }
 
     /// Removes the earliest blocked record of a key that `selects` accepts.

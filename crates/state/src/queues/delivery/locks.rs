@@ -6,7 +6,7 @@ use std::sync::Arc;
 use timberline_proto::internal::DeliveryState;
 
 use super::changes::Change;
-use super::{Delivery, Found, Log};
+use super::{Attempt, Delivery, Found, Front, Log};
 use crate::machine::Now;
 use crate::queues::bugs::Bug;
 use crate::queues::offsets::{ALL, length};
@@ -18,23 +18,52 @@ const REASON_LEN_MAX: usize = 256;
 
 /// Identifies a worker's session or stream on this broker.
 pub type WorkerId = u64;
+/// The worker of a lock that an earlier leader granted.
+const NO_WORKER: WorkerId = WorkerId::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Lock {
-    worker: WorkerId,
+    pub(super) worker: WorkerId,
     token: u64,
-    until_ms: u64,
+    pub(super) until_ms: u64,
+    /// The duration that the worker was told. It renews at that pace even if the setting changes.
+    duration_ms: u32,
     /// 1 for the first delivery.
-    attempt: u16,
+    pub(super) attempt: u16,
+    /// The worker has no other record, so this one is the cause if the attempt is interrupted.
     is_isolated: bool,
+    /// The coordinator has the lock, so it must learn of every change.
+    is_stored: bool,
+    /// An earlier leader granted it, and the worker has not yet shown that it can reach this one.
+    is_inherited: bool,
+}
+
+impl Lock {
+    pub(super) fn inherited(token: u64, attempt: u16, until_ms: u64, duration_ms: u32) -> Lock {
+        Lock {
+            worker: NO_WORKER,
+            token,
+            until_ms,
+            duration_ms,
+            attempt,
+            is_isolated: false,
+            is_stored: true,
+            is_inherited: true,
+        }
+    }
+
+    /// The worker, unless an earlier leader granted the lock.
+    pub(super) fn local_worker(&self) -> Option<WorkerId> {
+        Some(self.worker).filter(|worker| *worker != NO_WORKER)
+    }
 }
 
 /// The records that a worker holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Holdings {
     pub records: i64,
-    /// Whether one is a final attempt, during which the worker must get nothing else.
-    pub has_final_attempt: bool,
+    /// Whether one is an isolated attempt, during which the worker must get nothing else.
+    pub has_isolated_attempt: bool,
     /// When the worker last acquired records.
     pub since_ms: u64,
 }
@@ -48,8 +77,20 @@ pub struct Fetch {
     pub max_records: i64,
     /// Whether first deliveries may exceed `max_records` to reach the end of a batch.
     pub completes_batches: bool,
-    /// Whether the worker can take a final attempt, which must be alone in its response.
-    pub takes_final_attempt: bool,
+    pub final_attempts: FinalAttempts,
+}
+
+/// What a fetch does with final attempts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FinalAttempts {
+    /// It ends before the first one.
+    Stop,
+    /// It takes only other records.
+    Skip,
+    /// It takes them with other records, except those that must be isolated.
+    Mix,
+    /// It takes the first one and nothing else. The worker has no record from any broker.
+    Isolate,
 }
 
 /// Consecutive records that were locked.
@@ -65,9 +106,8 @@ pub struct Acquired {
 pub struct Acquisition {
     /// Ascending and disjoint.
     pub ranges: Vec<Acquired>,
-    /// The fetch ended at a final attempt. That record was acquired if nothing else was and the
-    /// worker could take it.
-    pub reached_final_attempt: bool,
+    /// The final attempt before which the fetch stopped, or which it isolated.
+    pub final_attempt: Option<Attempt>,
 }
 
 /// The sender of an acknowledgement, which must hold the locks of its records.
@@ -84,21 +124,51 @@ pub enum Outcome {
     Accept,
     /// With a delay in milliseconds that replaces the back-off.
     Release(Option<u32>),
+    /// A release with its reason, for the dead letter.
+    Fail(Option<u32>, Arc<str>),
     /// With the reason.
     Reject(Arc<str>),
     Renew,
     /// The delivery does not count.
     Return,
+    /// The worker is closing, and may never have seen the record.
+    Leave,
+    /// The attempt was cut short, as by a crash.
+    Abandon,
+}
+
+/// A reason, truncated to the stored length.
+fn truncated(reason: &str) -> Arc<str> {
+    let mut prefixes = (0..=reason.len().min(REASON_LEN_MAX)).rev();
+    let prefix = prefixes.find_map(|end| reason.get(..end));
+    prefix.unwrap_or_default().into()
 }
 
 impl Outcome {
-    /// A rejection whose reason is truncated to the stored length.
+    /// A rejection. The reason may be empty.
     pub fn reject(reason: &str) -> Outcome {
-        let mut prefixes = (0..=reason.len().min(REASON_LEN_MAX)).rev();
-        let reason = prefixes.find_map(|end| reason.get(..end));
-        let reason = reason.filter(|reason| !reason.is_empty());
-        Outcome::Reject(reason.unwrap_or("rejected by a worker").into())
+        Outcome::Reject(match reason {
+            "" => "rejected by a worker".into(),
+            _ => truncated(reason),
+        })
     }
+
+    /// A release. The reason may be empty.
+    pub fn release(delay_ms: Option<u32>, reason: &str) -> Outcome {
+        match reason {
+            "" => Outcome::Release(delay_ms),
+            _ => Outcome::Fail(delay_ms, truncated(reason)),
+        }
+    }
+}
+
+/// How an attempt ended without a verdict on its record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Interruption {
+    Closed,
+    Disconnected,
+    Abandoned,
+    Expired,
 }
 
 /// Why an acknowledgement changed nothing.
@@ -132,17 +202,62 @@ impl Delivery {
 
     pub fn detach(&mut self, now: Now, worker: WorkerId, parting: Parting) {
         let held = self.workers.remove(&worker).unwrap_or_default();
-        let (delay_ms, cause) = match parting {
+        let interruption = match parting {
             _ if held.records == 0 => return,
             Parting::KeepsLocks => return,
-            Parting::Closed => (Some(0), "the worker closed"),
-            Parting::Disconnected => (None, "the worker disconnected"),
+            Parting::Closed => Interruption::Closed,
+            Parting::Disconnected => Interruption::Disconnected,
         };
-        self.fail_locks(now, |lock| lock.worker == worker, delay_ms, cause);
+        self.interrupt_all(now, |lock| lock.worker == worker, interruption);
+    }
+
+    /// The worker is about to get other records beside its isolated attempt.
+    pub fn end_isolation(&mut self, worker: WorkerId) {
+        for (range, lock) in self.select_locks(|lock| lock.worker == worker && lock.is_isolated) {
+            let is_isolated = false;
+            self.locks.set(
+                range,
+                Lock {
+                    is_isolated,
+                    ..lock
+                },
+            );
+        }
+        (self.workers.entry(worker)).and_modify(|held| held.has_isolated_attempt = false);
+    }
+
+    /// Writes the locks of some workers to the coordinator, from which the next leader loads them.
+    pub fn store_locks(&mut self, now: Now, selects: impl Fn(WorkerId) -> bool) {
+        for (range, lock) in self.select_locks(|lock| !lock.is_stored && selects(lock.worker)) {
+            let is_stored = true;
+            self.locks.set(range.clone(), Lock { is_stored, ..lock });
+            self.write_lock(now, range, lock);
+        }
+    }
+
+    fn write_lock(&mut self, now: Now, range: Range<i64>, lock: Lock) {
+        let left_ms = lock.until_ms.saturating_sub(now.mono_ms) as u32;
+        let change = Change::Locked {
+            failures: lock.attempt - 1,
+            token: lock.token,
+            left_ms,
+            at_ms: now.wall_ms.saturating_add(left_ms.into()),
+        };
+        self.changes.push(range, change, false);
+    }
+
+    fn select_locks(&self, selects: impl Fn(&Lock) -> bool) -> Vec<(Range<i64>, Lock)> {
+        let selected = self.locks.within(ALL).filter(|(_, lock)| selects(lock));
+        selected.map(|(range, lock)| (range, *lock)).collect()
     }
 
     pub fn holdings(&self, worker: WorkerId) -> Holdings {
         self.workers.get(&worker).copied().unwrap_or_default()
+    }
+
+    /// Whether an earlier leader has granted a lock with such a token.
+    pub fn has_inherited(&self, selects: impl Fn(u64) -> bool) -> bool {
+        (self.locks.within(ALL)).any(|(_, lock)| lock.worker == NO_WORKER && selects(lock.token))
     }
 
     /// The number of locked records.
@@ -162,14 +277,24 @@ impl Delivery {
 
     /// How many more records the worker may lock now.
     pub fn allowance(&self, worker: WorkerId) -> i64 {
-        (self.share() - self.holdings(worker).records).min(self.free_locks())
+        match self.is_paused {
+            true => 0,
+            false => (self.share() - self.holdings(worker).records).min(self.free_locks()),
+        }
+    }
+
+    /// The lowest ready range among some kinds of attempts.
+    fn next_of(&mut self, log: &impl Log, kinds: &[Attempt]) -> Option<(Attempt, Front)> {
+        let fronts = kinds.iter();
+        let fronts = fronts.filter_map(|kind| Some((*kind, self.skip_gaps(log, *kind)?)));
+        fronts.min_by_key(|(_, (range, ..))| range.start)
     }
 
     /// Locks the lowest ready records that are loaded. `admit` adds a prefix of a range to the
     /// response and returns that prefix's end.
     ///
-    /// Each failure halves the size of a fetch that contains the record, and the final attempt is
-    /// alone. A record that crashes its worker therefore exhausts only its own attempts.
+    /// Each failure halves the size of a fetch that contains the record, so that a record which
+    /// crashes its worker interrupts fewer others.
     pub fn acquire(
         &mut self,
         now: Now,
@@ -182,17 +307,24 @@ impl Delivery {
         let allowance = self.allowance(fetch.worker);
         let (mut size, mut taken) = (full_size.min(allowance), 0);
         let mut completes_batches = fetch.completes_batches;
+        let is_isolated = fetch.final_attempts == FinalAttempts::Isolate;
+        let kinds: &[Attempt] = match fetch.final_attempts {
+            FinalAttempts::Stop => &Attempt::ALL,
+            FinalAttempts::Skip => &[Attempt::Ordinary],
+            FinalAttempts::Mix => &[Attempt::Ordinary, Attempt::Final],
+            FinalAttempts::Isolate => &[Attempt::Final, Attempt::Suspect],
+        };
         while taken < size
-            && let Some((range, failures, Found::Records(loaded))) = self.skip_gaps(log)
+            && let Some((kind, (range, failures, Found::Records(loaded)))) =
+                self.next_of(log, kinds)
         {
             let attempt = failures.saturating_add(1);
-            let is_isolated = failures > 0 && attempt >= self.settings.delivery_limit;
             size = size.min((full_size >> failures.min(62)).max(1));
-            if is_isolated {
-                result.reached_final_attempt = true;
-                size = i64::from(fetch.takes_final_attempt);
+            if kind != Attempt::Ordinary && fetch.final_attempts != FinalAttempts::Mix {
+                result.final_attempt = Some(kind);
+                size = i64::from(is_isolated);
             }
-            completes_batches &= failures == 0;
+            completes_batches &= failures == 0 && kind == Attempt::Ordinary;
             let limit = if completes_batches { allowance } else { size };
             let wanted = range.end.min(loaded).min(range.start + limit - taken);
             let offsets = match wanted > range.start {
@@ -207,8 +339,11 @@ impl Delivery {
                 worker: fetch.worker,
                 token: fetch.token,
                 until_ms: now.mono_ms + u64::from(self.settings.lock_ms),
+                duration_ms: self.settings.lock_ms,
                 attempt,
                 is_isolated,
+                is_stored: false,
+                is_inherited: false,
             };
             self.lock(now, offsets.clone(), lock);
             match result.ranges.last_mut() {
@@ -221,10 +356,10 @@ impl Delivery {
         result
     }
 
-    fn lock(&mut self, now: Now, offsets: Range<i64>, lock: Lock) {
+    pub(super) fn lock(&mut self, now: Now, offsets: Range<i64>, lock: Lock) {
         if let Some(held) = self.workers.get_mut(&lock.worker) {
             held.records += length(&offsets);
-            held.has_final_attempt |= lock.is_isolated;
+            held.has_isolated_attempt |= lock.is_isolated;
             held.since_ms = now.mono_ms;
         }
         self.expiry_ms = self.expiry_ms.min(lock.until_ms);
@@ -233,12 +368,12 @@ impl Delivery {
         self.locks.set(offsets, lock);
     }
 
-    fn unlock(&mut self, offsets: Range<i64>) -> Vec<(Range<i64>, Lock)> {
+    pub(super) fn unlock(&mut self, offsets: Range<i64>) -> Vec<(Range<i64>, Lock)> {
         let parts = self.locks.take(offsets);
         for (range, lock) in &parts {
             if let Some(held) = self.workers.get_mut(&lock.worker) {
                 held.records -= length(range);
-                held.has_final_attempt &= !lock.is_isolated;
+                held.has_isolated_attempt &= !lock.is_isolated;
             }
         }
         parts
@@ -268,16 +403,38 @@ impl Delivery {
                     Outcome::Release(delay_ms) => {
                         self.fail(now, range, lock, *delay_ms, "the worker released it");
                     }
-                    Outcome::Reject(reason) => self.reject(range, lock.attempt, reason),
-                    Outcome::Renew => {
-                        let until_ms = now.mono_ms + u64::from(self.settings.lock_ms);
-                        self.lock(now, range, Lock { until_ms, ..lock });
+                    Outcome::Fail(delay_ms, reason) => {
+                        self.fail(now, range, lock, *delay_ms, reason)
                     }
-                    Outcome::Return => self.make_available(range, lock.attempt - 1),
+                    Outcome::Reject(reason) => self.reject(range, lock.attempt, reason),
+                    Outcome::Renew => self.renew(now, range, lock),
+                    Outcome::Return => self.give_back(now, range, lock),
+                    Outcome::Abandon => self.interrupt(now, range, lock, Interruption::Abandoned),
+                    Outcome::Leave => self.interrupt(now, range, lock, Interruption::Closed),
                 }
             }
         }
         Ok(())
+    }
+
+    fn renew(&mut self, now: Now, range: Range<i64>, lock: Lock) {
+        let lock = Lock {
+            until_ms: now.mono_ms + u64::from(self.settings.lock_ms.max(lock.duration_ms)),
+            is_inherited: false,
+            ..lock
+        };
+        if lock.is_stored {
+            self.write_lock(now, range.clone(), lock);
+        }
+        self.lock(now, range, lock);
+    }
+
+    /// Ends an attempt that does not count.
+    pub(super) fn give_back(&mut self, now: Now, range: Range<i64>, lock: Lock) {
+        match lock.is_stored {
+            true => (self.changes).push(range, Change::retry(now, lock.attempt - 1, 0), true),
+            false => self.make_available(range, lock.attempt - 1),
+        }
     }
 
     fn check_held(&self, holder: Holder, offsets: Range<i64>) -> Result<(), NotHeld> {
@@ -309,24 +466,39 @@ impl Delivery {
             return;
         }
         let is_expired = |lock: &Lock| lock.until_ms <= now.mono_ms;
-        self.fail_locks(now, is_expired, None, "the lock expired");
+        self.interrupt_all(now, is_expired, Interruption::Expired);
         let next = self.locks.within(ALL).map(|(_, lock)| lock.until_ms).min();
         self.expiry_ms = next.map_or(u64::MAX, |at| at.max(now.mono_ms + EXPIRY_INTERVAL_MS));
     }
 
-    fn fail_locks(
-        &mut self,
-        now: Now,
-        selects: impl Fn(&Lock) -> bool,
-        delay_ms: Option<u32>,
-        cause: &str,
-    ) {
-        let selected = self.locks.within(ALL).filter(|(_, lock)| selects(lock));
-        for offsets in selected.map(|(range, _)| range).collect::<Vec<_>>() {
+    fn interrupt_all(&mut self, now: Now, selects: impl Fn(&Lock) -> bool, how: Interruption) {
+        for (offsets, _) in self.select_locks(selects) {
             for (range, lock) in self.unlock(offsets) {
-                self.fail(now, range, lock, delay_ms, cause);
+                self.interrupt(now, range, lock, how);
             }
         }
+    }
+
+    /// Ends an attempt without a verdict. A final attempt is repeated unless its record is the only
+    /// possible cause. A worker may close for any reason, so that must happen twice.
+    fn interrupt(&mut self, now: Now, range: Range<i64>, lock: Lock, how: Interruption) {
+        if lock.is_inherited && how == Interruption::Expired {
+            return self.give_back(now, range, lock);
+        }
+        let was_closed = self.suspects.get(range.start) == Some(&true);
+        let is_the_cause = lock.is_isolated && (how != Interruption::Closed || was_closed)
+            || self.settings.has_bug(Bug::BlameEveryRecord);
+        if lock.attempt >= self.settings.delivery_limit && !is_the_cause {
+            (self.suspects).set(range.clone(), lock.is_isolated);
+            return (self.changes).push(range, Change::retry(now, lock.attempt - 1, 0), true);
+        }
+        let (delay_ms, cause) = match how {
+            Interruption::Closed => (Some(0), "the worker closed"),
+            Interruption::Disconnected => (None, "the worker disconnected"),
+            Interruption::Abandoned => (None, "the worker abandoned it"),
+            Interruption::Expired => (None, "the lock expired"),
+        };
+        self.fail(now, range, lock, delay_ms, cause);
     }
 
     /// Ends a failed attempt.
@@ -334,7 +506,7 @@ impl Delivery {
         let attempt = lock.attempt;
         if attempt >= self.settings.delivery_limit {
             let reason = format!("attempt {attempt} was the last, and {cause}");
-            return self.reject(range, attempt, &reason.into());
+            return self.reject(range, attempt, &truncated(&reason));
         }
         let delay_ms = delay.unwrap_or_else(|| {
             let backoff = self.settings.backoff_after(attempt);

@@ -10,16 +10,20 @@
 //! Finished offsets take no memory, so limits count records and not their distance from the oldest.
 //!
 //! This module makes records ready. `locks` delivers and acknowledges them, `changes` loads and
-//! writes the stored state, `dead_letters` forwards and reopens records, and `keys` orders them.
+//! writes the stored state, `dead_letters` forwards and reopens records, `keys` orders them, and
+//! `operator` lists and changes single records.
 //!
 //! **Invariants.** A record that leaves the locked state is in no other state until that change is
 //! committed, so nothing depends on a change that a failover could undo. Every offset finishes with
-//! an outcome that is counted.
+//! an outcome that is counted. A record runs out of attempts only by a worker's verdict, or by the
+//! interruption of an attempt during which the worker had no other record.
 
 mod changes;
 mod dead_letters;
 mod keys;
 mod locks;
+mod operator;
+mod ready;
 #[cfg(test)]
 mod tests;
 
@@ -35,8 +39,12 @@ pub use self::dead_letters::{DeadLetter, DeadLetterStep, NotReopened};
 use self::keys::KeyIndex;
 use self::locks::Lock;
 pub use self::locks::{
-    Acquired, Acquisition, Fetch, Holder, Holdings, NotHeld, Outcome, Parting, WorkerId,
+    Acquired, Acquisition, Fetch, FinalAttempts, Holder, Holdings, NotHeld, Outcome, Parting,
+    WorkerId,
 };
+pub use self::operator::{Intervention, NotAltered, Unfinished};
+pub use self::ready::Attempt;
+use self::ready::Ready;
 use super::offsets::{ALL, Offsets};
 use super::settings::QueueSettings;
 use crate::machine::Now;
@@ -57,6 +65,9 @@ pub enum Found {
     /// The offset must be read first.
     NotLoaded,
 }
+
+/// The first ready range, its failed attempts, and what the log has there.
+type Front = (Range<i64>, u16, Found);
 
 /// The part of the log that is in memory.
 pub trait Log {
@@ -109,9 +120,12 @@ pub struct Delivery {
     delivered_end: i64,
     /// The unfinished offsets below `end`, in any state.
     unfinished: Offsets<()>,
-    /// Records that can be delivered, with their failed attempts.
-    ready: Offsets<u16>,
-    /// Like `ready`, but an earlier record has the same key, or the key is not yet indexed.
+    ready: Ready,
+    /// Unfinished records whose final attempt was interrupted without proof that they were the cause.
+    /// The value tells whether a worker has closed during an isolated attempt.
+    suspects: Offsets<bool>,
+    /// Records with their failed attempts. An earlier record has the same key, or the key is not yet
+    /// indexed.
     blocked: Offsets<u16>,
     locks: Offsets<Lock>,
     /// No lock expires before this time.
@@ -126,6 +140,8 @@ pub struct Delivery {
     changes: Changes,
     /// Whether a memory limit of the broker or the coordinator is reached.
     pub lacks_memory: bool,
+    /// Whether no records are delivered, because the leader is about to change.
+    pub is_paused: bool,
 }
 
 impl Delivery {
@@ -139,7 +155,8 @@ impl Delivery {
             end: start,
             delivered_end: start,
             unfinished: Offsets::default(),
-            ready: Offsets::default(),
+            ready: Ready::default(),
+            suspects: Offsets::default(),
             blocked: Offsets::default(),
             locks: Offsets::default(),
             expiry_ms: u64::MAX,
@@ -149,6 +166,7 @@ impl Delivery {
             workers: HashMap::new(),
             changes: Changes::new(start),
             lacks_memory: false,
+            is_paused: false,
         }
     }
 
@@ -159,9 +177,12 @@ impl Delivery {
     /// Applies new settings. Locks and back-off that have begun are unaffected.
     pub fn configure(&mut self, settings: Arc<QueueSettings>) {
         let is_reordered = settings.is_ordered != self.settings.is_ordered;
+        let has_new_limit = settings.delivery_limit != self.settings.delivery_limit;
         self.settings = settings;
         if is_reordered {
             self.keys = self.settings.is_ordered.then(KeyIndex::default);
+        }
+        if is_reordered || has_new_limit {
             for (range, failures) in [self.ready.take(ALL), self.blocked.take(ALL)].concat() {
                 self.make_available(range, failures);
             }
@@ -186,8 +207,23 @@ impl Delivery {
 
     /// The first record at or after `from` that can be delivered.
     pub fn next_ready(&self, from: i64) -> Option<i64> {
-        let (range, _) = self.ready.within(from..i64::MAX).next()?;
-        Some(range.start)
+        self.ready.next(from.max(self.ready.floor)..ALL.end)
+    }
+
+    /// The next record of each kind of attempt.
+    pub fn fronts(&self) -> impl Iterator<Item = (Attempt, i64)> {
+        let first = |attempt| Some((attempt, self.ready.first(attempt)?.0.start));
+        Attempt::ALL.into_iter().filter_map(first)
+    }
+
+    /// Lets later records overtake those below `floor`, which cannot be read now. 0 ends that.
+    pub fn postpone_below(&mut self, floor: i64) {
+        self.ready.floor = floor;
+    }
+
+    /// The first ready record that is postponed.
+    pub fn first_postponed(&self) -> Option<i64> {
+        self.ready.next(0..self.ready.floor)
     }
 
     /// Applies the time and the log's bounds, and prepares records for delivery. Returns an offset
@@ -210,10 +246,11 @@ impl Delivery {
             let end = self.end;
             self.read_ahead();
             let unindexed = self.index_keys(log);
-            let unloaded = match self.skip_gaps(log) {
+            let unloaded = Attempt::ALL.map(|attempt| match self.skip_gaps(log, attempt) {
                 Some((range, _, Found::NotLoaded)) => Some(range.start),
-                _ => unindexed,
-            };
+                _ => None,
+            });
+            let unloaded = unloaded.into_iter().flatten().min().or(unindexed);
             if unloaded.is_some() || self.end == end {
                 return unloaded;
             }
@@ -242,14 +279,19 @@ impl Delivery {
             Some(keys) => (self.end - keys.end.max(self.start())).max(0),
             None => 0,
         };
-        let wanted = self.settings.locks_max.max(READ_AHEAD_MIN) - self.ready.count() - unindexed;
+        let wanted =
+            self.settings.locks_max.max(READ_AHEAD_MIN) - self.ready.ordinary() - unindexed;
         let count = wanted.min(self.room()).min(self.log_end - self.end);
         if count > 0 {
-            let range = self.end..self.end + count;
-            self.end = range.end;
-            self.unfinished.set(range.clone(), ());
-            self.make_available(range, 0);
+            self.read_up_to(self.end + count);
         }
+    }
+
+    fn read_up_to(&mut self, end: i64) {
+        let range = self.end..end;
+        self.end = end;
+        self.unfinished.set(range.clone(), ());
+        self.make_available(range, 0);
     }
 
     /// Makes unfinished records ready or blocked, unless they are no longer in the log.
@@ -257,21 +299,41 @@ impl Delivery {
         let kept = self.log_start.clamp(range.start, range.end);
         self.finish(range.start..kept, DeliveryState::Lost, false);
         let Some(keys) = &self.keys else {
-            return self.ready.set(kept..range.end, failures);
+            return self.make_ready(kept..range.end, failures);
         };
         let indexed = keys.end.clamp(kept, range.end);
         self.blocked.set(indexed..range.end, failures);
         for offset in kept..indexed {
-            match keys.is_blocked(offset) {
+            match self
+                .keys
+                .as_ref()
+                .is_some_and(|keys| keys.is_blocked(offset))
+            {
                 true => self.blocked.set(offset..offset + 1, failures),
-                false => self.ready.set(offset..offset + 1, failures),
+                false => self.make_ready(offset..offset + 1, failures),
             }
+        }
+    }
+
+    fn make_ready(&mut self, range: Range<i64>, failures: u16) {
+        if failures.saturating_add(1) < self.settings.delivery_limit {
+            return self.ready.set(range, failures, Attempt::Ordinary);
+        }
+        // First attempts are delivered in batches, even if they are also the last.
+        let attempt = match failures {
+            0 => Attempt::Ordinary,
+            _ => Attempt::Final,
+        };
+        self.ready.set(range.clone(), failures, attempt);
+        for (part, _) in self.suspects.within(range) {
+            self.ready.remove(part.clone());
+            self.ready.set(part, failures, Attempt::Suspect);
         }
     }
 
     fn unblock(&mut self, offset: i64) {
         for (range, failures) in self.blocked.take(offset..offset + 1) {
-            self.ready.set(range, failures);
+            self.make_ready(range, failures);
         }
     }
 
@@ -307,9 +369,9 @@ impl Delivery {
     }
 
     /// Finishes ready offsets without a record, and returns the first range that remains.
-    fn skip_gaps(&mut self, log: &impl Log) -> Option<(Range<i64>, u16, Found)> {
+    fn skip_gaps(&mut self, log: &impl Log, attempt: Attempt) -> Option<Front> {
         loop {
-            let (range, &failures) = self.ready.first()?;
+            let (range, failures) = self.ready.first(attempt)?;
             match log.find(range.start) {
                 Found::Gap(end) => self.skip(range.start..end),
                 found => return Some((range, failures, found)),
@@ -317,7 +379,8 @@ impl Delivery {
         }
     }
 
-    fn skip(&mut self, gap: Range<i64>) {
+    /// Finishes offsets that have no record. They must start at or before [`Delivery::end`].
+    pub fn skip(&mut self, gap: Range<i64>) {
         self.finish_available(gap, DeliveryState::Skipped);
     }
 
@@ -381,8 +444,9 @@ impl Delivery {
 
     /// An estimate of the memory in use.
     pub fn memory_bytes(&self) -> usize {
-        let maps = [&self.ready, &self.blocked].map(Offsets::ranges);
-        let entries = maps.iter().sum::<usize>()
+        let entries = self.ready.ranges()
+            + self.blocked.ranges()
+            + self.suspects.ranges()
             + self.unfinished.ranges()
             + self.locks.ranges()
             + self.waiting.len()

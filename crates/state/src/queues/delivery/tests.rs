@@ -1,5 +1,7 @@
 use std::collections::BTreeSet;
 
+use timberline_proto::v1::QueueRecordState;
+
 use super::*;
 use crate::queues::settings::DEAD_LETTER_TOPIC;
 
@@ -87,18 +89,27 @@ impl Queue {
     ) -> Vec<(i64, i64, u16)> {
         self.advance(0);
         self.delivery.attach(worker);
-        let fetch = Fetch {
-            worker,
-            token: 0,
-            max_records,
-            completes_batches: false,
-            takes_final_attempt: self.delivery.holdings(worker).records == 0,
+        let is_idle = self.delivery.holdings(worker).records == 0;
+        let mut acquire = |final_attempts| {
+            let fetch = Fetch {
+                worker,
+                token: 0,
+                max_records,
+                completes_batches: false,
+                final_attempts,
+            };
+            let admit = |offsets: Range<i64>| end.clamp(offsets.start, offsets.end);
+            self.delivery.acquire(self.now, fetch, &self.log, admit)
         };
-        let admit = |offsets: Range<i64>| end.clamp(offsets.start, offsets.end);
-        let ranges = self
-            .delivery
-            .acquire(self.now, fetch, &self.log, admit)
-            .ranges;
+        let mut first = acquire(FinalAttempts::Stop);
+        if first.ranges.is_empty() && first.final_attempt.is_some() {
+            first = acquire(if is_idle {
+                FinalAttempts::Isolate
+            } else {
+                FinalAttempts::Mix
+            });
+        }
+        let ranges = first.ranges;
         let plain = |range: Acquired| (range.offsets.start, range.offsets.end, range.attempt);
         ranges.into_iter().map(plain).collect()
     }
@@ -417,4 +428,165 @@ fn a_change_caused_by_a_commit_is_not_merged_into_that_commit() {
     queue.log.bounds.start = 2;
     queue.commit();
     assert_eq!(queue.total(DeliveryState::Lost), 2);
+}
+
+impl Queue {
+    fn part(&mut self, worker: WorkerId, parting: Parting) {
+        self.delivery.detach(self.now, worker, parting);
+        self.commit();
+    }
+
+    /// Loads the state at another leader. No offset may have been written twice.
+    fn change_leader(&mut self) {
+        let (header, settings) = (
+            pb::DeliveryHeader::default(),
+            Arc::clone(self.delivery.settings()),
+        );
+        self.delivery = Delivery::load(settings, self.now, &header, self.written.clone(), i64::MAX);
+    }
+
+    fn intervene(
+        &mut self,
+        offset: i64,
+        intervention: Intervention,
+        force: bool,
+    ) -> Result<(), NotAltered> {
+        let result = self
+            .delivery
+            .intervene(self.now, &[offset], intervention, force)[0];
+        self.commit();
+        result
+    }
+}
+
+#[test]
+fn a_single_attempt_is_repeated_alone_after_a_crash_among_others() {
+    let mut queue = Queue::new(3, &[(ATTEMPTS, "1")]);
+    assert_eq!(queue.fetch(1, 10), [(0, 3, 1)]);
+    queue.part(1, Parting::Disconnected);
+    queue.change_leader();
+    assert_eq!(queue.fetch(2, 10), [(0, 1, 1)]);
+    queue.part(2, Parting::Disconnected);
+    for offset in 1..3 {
+        assert_eq!(queue.fetch(3, 10), [(offset, offset + 1, 1)]);
+        queue.end(3, offset..offset + 1, Outcome::Accept);
+    }
+    assert_eq!(queue.total(DeliveryState::Dropped), 1);
+}
+
+#[test]
+fn a_suspect_record_waits_for_an_idle_worker_and_lets_others_pass() {
+    let mut queue = Queue::new(1, &[(ATTEMPTS, "2")]);
+    queue.fetch(1, 1);
+    queue.end(1, 0..1, Outcome::Release(None));
+    assert_eq!(queue.fetch(1, 1), [(0, 1, 2)]);
+    queue.delivery.end_isolation(1);
+    queue.log.bounds.end = 2;
+    assert_eq!(queue.fetch(2, 10), [(1, 2, 1)]);
+    queue.part(1, Parting::Disconnected);
+    queue.log.bounds.end = 3;
+    assert_eq!(queue.fetch(2, 10), [(2, 3, 1)]);
+    assert_eq!(queue.fetch(3, 10), [(0, 1, 2)]);
+    assert_eq!(queue.total(DeliveryState::Dropped), 0);
+}
+
+#[test]
+fn only_a_second_close_ends_a_final_attempt() {
+    let mut queue = Queue::new(1, &[(ATTEMPTS, "2"), (BACKOFF, "60000")]);
+    for (worker, attempt) in [(1, 1), (2, 2), (3, 2)] {
+        assert_eq!(queue.fetch(worker, 1), [(0, 1, attempt)]);
+        queue.end(worker, 0..1, Outcome::Leave);
+    }
+    assert_eq!(queue.total(DeliveryState::Dropped), 1);
+}
+
+#[test]
+fn a_stored_lock_works_at_the_next_leader_and_its_expiry_costs_no_attempt() {
+    let mut queue = Queue::new(4, &[("share.ordering", "key")]);
+    queue.fetch(1, 10);
+    queue.delivery.store_locks(queue.now, |_| true);
+    queue.commit();
+    queue.change_leader();
+    assert_eq!(queue.fetch(2, 10), []);
+    let accept = [(0..1, Outcome::Accept)];
+    assert_eq!(
+        queue
+            .delivery
+            .acknowledge(queue.now, Holder::Token(2), &accept),
+        Err(NotHeld::Unlocked(0))
+    );
+    queue
+        .delivery
+        .acknowledge(queue.now, Holder::Token(0), &accept)
+        .unwrap();
+    queue.advance(LOCK_MS);
+    queue.commit();
+    assert_eq!(queue.fetch(2, 10), [(1, 3, 1)]);
+}
+
+#[test]
+fn later_records_overtake_those_that_cannot_be_read() {
+    let mut queue = Queue::new(5_000, &[]);
+    queue.delivery.postpone_below(4_000);
+    assert_eq!(queue.fetch(1, 1), [(4_000, 4_001, 1)]);
+    assert_eq!(queue.delivery.first_postponed(), Some(0));
+    queue.delivery.postpone_below(0);
+    assert_eq!(queue.fetch(1, 1), [(0, 1, 1)]);
+}
+
+#[test]
+fn an_operator_frees_a_key_by_a_retry_or_a_discard() {
+    use Intervention::{Discard, Retry};
+    use QueueRecordState::{Blocked, Locked, Retrying};
+    let mut queue = Queue::new(4, &[("share.ordering", "key"), (BACKOFF, "60000")]);
+    queue.fetch(1, 10);
+    queue.end(1, 0..1, Outcome::Release(None));
+    let listed = queue.delivery.list(0, 3, None).into_iter();
+    assert_eq!(
+        Vec::from_iter(listed.map(|at| (at.state, at.attempts, at.worker, at.blocked_by))),
+        [
+            (Retrying, 1, None, None),
+            (Locked, 1, Some(1), None),
+            (Blocked, 0, None, Some(0))
+        ]
+    );
+    assert_eq!(queue.delivery.blocking_offset(), Some(0));
+    assert_eq!(
+        queue.intervene(2, Retry, false),
+        Err(NotAltered::Blocked(0))
+    );
+    assert_eq!(queue.intervene(1, Discard, false), Err(NotAltered::Locked));
+    assert_eq!(
+        queue.intervene(i64::MAX, Discard, false),
+        Err(NotAltered::Absent)
+    );
+    queue.intervene(0, Retry, false).unwrap();
+    queue.intervene(1, Discard, true).unwrap();
+    assert_eq!(queue.intervene(1, Retry, false), Err(NotAltered::Finished));
+    assert_eq!(queue.fetch(2, 10), [(0, 1, 2), (3, 4, 1)]);
+    assert_eq!(queue.total(DeliveryState::Discarded), 1);
+}
+
+#[test]
+fn a_crash_among_others_does_not_make_the_first_close_count() {
+    let mut queue = Queue::new(1, &[(ATTEMPTS, "1")]);
+    for (worker, parting) in [
+        (1, Parting::Disconnected),
+        (2, Parting::Closed),
+        (3, Parting::Closed),
+    ] {
+        assert_eq!(queue.fetch(worker, 1), [(0, 1, 1)]);
+        queue.part(worker, parting);
+    }
+    assert_eq!(queue.total(DeliveryState::Dropped), 1);
+}
+
+#[test]
+fn a_shorter_lock_setting_does_not_shorten_renewals() {
+    let mut queue = Queue::new(1, &[]);
+    queue.fetch(1, 1);
+    (queue.delivery).configure(settings(&[("share.record.lock.duration.ms", "1000")]));
+    queue.end(1, 0..1, Outcome::Renew);
+    queue.advance(LOCK_MS - 1);
+    queue.end(1, 0..1, Outcome::Accept);
 }

@@ -198,6 +198,29 @@ async fn a_rollback_from_a_copy_of_the_directory_keeps_the_later_points_apart() 
     target.check("abandoned", 0..18).await;
 }
 
+#[tokio::test]
+async fn a_redrive_finds_its_originals_after_a_rollback() {
+    let mut site = Site::start(1, |_| {}).await;
+    site.create("t", &[]).await;
+    site.create("dead", &[]).await;
+    site.write("t", 0..1).await;
+    let settings = [ConfigChange::set(DEAD_LETTER_TOPIC, "dead")];
+    site.admin.alter_queue_config("q", &settings).await.unwrap();
+    let worker = site
+        .client
+        .queue_consumer(QueueOptions::new("q", "t"))
+        .await
+        .unwrap();
+    next(&worker).await.reject("invalid").await.unwrap();
+    progress(&site.admin, |queue| queue.dead_lettered == 1).await;
+    worker.close().await;
+    let point = site.point(true).await;
+    site.roll_back(&point).await;
+    site.reconnect().await;
+    let redrive = site.admin.redrive_queue("q", Default::default()).await;
+    assert_eq!(redrive.unwrap().reopened, 1);
+}
+
 fn source_topic(source: &Site, new_name: &str) -> TopicRestore {
     let mut request = TopicRestore::new("t", new_name);
     request.url = Some(source.request().url);

@@ -103,3 +103,13 @@ async fn forwarding_copies_once_with_a_crash_at_every_step() {
     copies.sort();
     assert_eq!(copies, values);
 }
+
+#[tokio::test]
+async fn concurrent_redrives_return_each_dead_letter_once() {
+    let site = Site::start(3, SETTINGS).await;
+    site.write(&["a", "b", "c"]).await;
+    site.reject(&site.worker().await, 3, 3).await;
+    let redrives = [(); 4].map(|()| site.admin.redrive_queue("q", MissingOriginal::Stop));
+    let done = futures::future::try_join_all(redrives).await.unwrap();
+    assert_eq!(done.iter().map(|one| one.reopened).sum::<i64>(), 3);
+}

@@ -66,11 +66,19 @@ async fn stopping_a_broker_does_not_fail_the_attempts_in_progress() {
     site.write(&["a"]).await;
     let worker = site.worker().await;
     let _held = next(&worker).await;
+    let receipt = {
+        site.write(&["b"]).await;
+        receive(site.cluster.at(1), "q", "t").await.receipt
+    };
     site.cluster.at_mut(1).stop().await;
     site.cluster.start_all().await;
     site.client = connect(&site.cluster).await;
-    assert_eq!(progress(&site.client.admin(), |_| true).await.dropped, 0);
-    accept(&site.worker().await, "a", 1).await;
+    assert_eq!(
+        acknowledge(site.cluster.at(1), &receipt, AcknowledgeType::Accept).await,
+        None
+    );
+    let queue = progress(&site.client.admin(), |queue| queue.accepted == 1).await;
+    assert_eq!((queue.dropped, queue.lag), (0, Some(1)));
 }
 
 #[tokio::test]
@@ -129,19 +137,26 @@ async fn offsets_reused_after_unclean_recovery_are_delivered() {
     assert_eq!(recovered.await.into_inner().end_offset, 1);
     site.client = connect(&site.cluster).await;
     site.write(&["reused"]).await;
+    // Neither the lag nor a restore point may wait for a worker to notice.
+    progress(&site.client.admin(), |queue| queue.lag == Some(1)).await;
     accept(&site.worker().await, "reused", 1).await;
 }
 
 #[tokio::test]
-async fn a_leader_that_steps_down_revokes_its_locks_without_credit() {
+async fn a_leader_that_cannot_store_its_locks_revokes_them_without_credit() {
     use v1::consume_request::Kind;
-    let site = Site::start(3, &[]).await;
+    let site = Site::start_with(3, &[], |config| {
+        config.cluster.founding_level = timberline_client::QUEUE_OPERATIONS_LEVEL - 1;
+        config.shutdown.drain_timeout = timberline_broker::config::Span(500);
+    })
+    .await;
     site.write(&["a"]).await;
     let leader = site.leader().await;
     let hello = v1::ConsumeHello {
         hello: Some(crate::e2e::support::hello()),
         group_id: "q".to_owned(),
         topics: vec!["t".to_owned()],
+        worker_id: String::new(),
     };
     let requests =
         [Kind::Hello(hello), Kind::Credit(1)].map(|kind| v1::ConsumeRequest { kind: Some(kind) });

@@ -1,8 +1,10 @@
-//! Queues through gRPC and the Rust client. `dead_letters` tests copies and redrives, and `faults`
-//! brokers and disks that fail. `tests/kafka/queues` has the tests with Kafka's clients.
+//! Queues through gRPC and the Rust client. `dead_letters` tests copies and redrives, `faults`
+//! brokers and disks that fail, and `maintenance` planned leader changes.
+//! `tests/kafka/queues` has the tests with Kafka's clients.
 
 mod dead_letters;
 mod faults;
+mod maintenance;
 
 use std::time::Duration;
 
@@ -100,7 +102,17 @@ async fn acknowledge(broker: &Member, receipt: &Bytes, kind: AcknowledgeType) ->
 
 impl Site {
     async fn start(brokers: i32, settings: &[(&str, &str)]) -> Site {
-        let cluster = Cluster::start(brokers).await;
+        Site::start_with(brokers, settings, |_| {}).await
+    }
+
+    async fn start_with(
+        brokers: i32,
+        settings: &[(&str, &str)],
+        tweak: fn(&mut timberline_broker::BrokerConfig),
+    ) -> Site {
+        let mut cluster = Cluster::of(brokers);
+        (cluster.members.values_mut()).for_each(|member| tweak(&mut member.config));
+        cluster.start_all().await;
         let client = connect(&cluster).await;
         for topic in ["t", "dead"] {
             cluster.topic(topic, 1, brokers.min(3)).await;
@@ -300,25 +312,65 @@ async fn a_receipt_works_at_any_broker_and_only_for_its_lock() {
 }
 
 #[tokio::test]
-async fn a_record_too_large_to_forward_keeps_its_attempts() {
+async fn a_record_too_large_to_forward_is_received_at_any_broker() {
     let site = Site::start(3, &[]).await;
     let options = ProducerOptions::default().codec(timberline_client::Codec::Zstd);
     let producer = site.client.producer(options).await.unwrap();
     let record = ProducerRecord::value("t", vec![b'x'; 5 << 20]);
     producer.send(record).await.unwrap().await.unwrap();
-    let leader = site.leader().await;
-    let other = site.cluster.at(leader % 3 + 1);
-    let error = until("the call fails", async || {
-        let error = try_receive(other, "q", "t", 1_000).await.err()?;
-        (!error.reason.is_some_and(Reason::is_retriable)).then_some(error)
-    });
-    assert_eq!(error.await.reason, Some(Reason::RecordTooLarge));
-    assert_eq!(
-        receive(site.cluster.at(leader), "q", "t")
+    let received = receive(site.cluster.at(site.leader().await % 3 + 1), "q", "t").await;
+    let size = received.record.unwrap().value.unwrap().len();
+    assert_eq!((size, received.delivery_count), (5 << 20, 1));
+}
+
+#[tokio::test]
+async fn an_isolated_attempt_keeps_the_records_of_other_brokers_from_its_worker() {
+    let site = Site::start(
+        3,
+        &[
+            ("share.delivery.count.limit", "1"),
+            ("share.record.lock.duration.ms", "1000"),
+        ],
+    )
+    .await;
+    site.cluster.topic("u", 1, 3).await;
+    site.cluster.in_sync("u", 3).await;
+    transfer(&site.cluster, "u", site.leader().await % 3 + 1).await;
+    site.write(&["suspect"]).await;
+    // The lock expires, which does not prove that the record is the cause.
+    receive(site.cluster.at(1), "q", "t").await;
+    let lock = [ConfigChange::set("share.record.lock.duration.ms", "60000")];
+    site.admin.alter_queue_config("q", &lock).await.unwrap();
+    let options = QueueOptions::new("q", "").topics(["t", "u"]);
+    let worker = site.client.queue_consumer(options).await.unwrap();
+    let suspect = next(&worker).await;
+    site.send([ProducerRecord::value("u", "good")]).await;
+    // This outlasts a reservation that is not renewed.
+    assert!(
+        timeout(Duration::from_secs(4), worker.next())
             .await
-            .delivery_count,
-        1
+            .is_err()
     );
+    suspect.accept().await.unwrap();
+    accept(&worker, "good", 1).await;
+}
+
+#[tokio::test]
+async fn records_that_no_worker_has_seen_are_counted_in_new_partitions_and_topics() {
+    let site = Site::start(1, &[]).await;
+    site.write(&["a"]).await;
+    let worker = site.worker().await;
+    accept(&worker, "a", 1).await;
+    worker.close().await;
+    site.admin.delete_topic("t", false).await.unwrap();
+    site.cluster.topic("t", 1, 1).await;
+    let site = Site {
+        client: connect(&site.cluster).await,
+        ..site
+    };
+    site.write(&["b", "c", "d"]).await;
+    site.trim(1).await;
+    progress(&site.admin, |queue| (queue.lost, queue.lag) == (1, Some(2))).await;
 }
 
 #[tokio::test]

@@ -291,3 +291,20 @@ async fn a_copy_of_the_cluster_is_detected_and_stops_deletions() {
     tiered.cluster.start_all().await;
     tiered.until_objects(".seg", 0).await;
 }
+
+#[tokio::test]
+async fn a_queue_delivers_local_records_while_the_store_fails() {
+    use crate::cluster::queues;
+    let tiered = Tiered::start(1, |_| {}).await;
+    tiered.create(1, 1).await;
+    tiered.write(0, 0..11).await;
+    tiered.evicted(10).await;
+    tiered.break_store();
+    let worker = queues::worker(&queues::connect(&tiered.cluster).await, "q").await;
+    let local = queues::next(&worker).await;
+    assert_eq!(local.offset, 10);
+    local.accept().await.unwrap();
+    queues::progress(&tiered.admin, |queue| queue.problem.is_some()).await;
+    tiered.restore_store();
+    assert_eq!(queues::next(&worker).await.offset, 0);
+}

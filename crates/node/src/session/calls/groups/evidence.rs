@@ -10,7 +10,8 @@ use timberline_proto::internal::{
     AccessDenial, ConsumerActivityRequest, ConsumerActivityResponse, FetchActivity,
 };
 use timberline_proto::v1::{
-    DescribeQueueRequest, ExplainGroupRequest, ExplainGroupResponse, ListTransactionsRequest,
+    DescribeQueueRequest, ExplainGroupRequest, ExplainGroupResponse, ListQueueRecordsRequest,
+    ListQueuesRequest, ListTransactionsRequest, QueuePartition, UnfinishedRecord,
 };
 use timberline_state::access::{AccessRequest, AclResource};
 use timberline_state::groups::core::api::{Description, GroupPhase};
@@ -81,7 +82,59 @@ pub(super) async fn explain_queue(
     if is_partial {
         explanation.summary += " Only the topics that you may describe were examined.";
     }
+    for finding in &mut explanation.findings {
+        if let Some((partition, offset)) = explain::blocking_record(&queue, finding) {
+            let record = unfinished_record(session, &queue.group_id, partition, offset).await;
+            explain::add_blocking_record(finding, &queue.group_id, (partition, offset), record);
+        }
+    }
+    explanation
+        .notes
+        .extend(dead_letter_loop(session, &queue.group_id).await);
     Ok(explanation)
+}
+
+async fn unfinished_record(
+    session: &Session,
+    group: &str,
+    partition: &QueuePartition,
+    offset: i64,
+) -> Option<UnfinishedRecord> {
+    let request = ListQueueRecordsRequest {
+        group_id: group.to_owned(),
+        topic: partition.topic.clone(),
+        partition: partition.partition,
+        from_offset: offset,
+        max_records: 1,
+        ..ListQueueRecordsRequest::default()
+    };
+    // A denial would be recorded, and taken for that of a worker.
+    if !session.may(Operation::Read, Resource::Topic(&partition.topic)) {
+        return None;
+    }
+    let listed = tokio::time::timeout(ACTIVITY_TIMEOUT, session.call(request)).await;
+    listed
+        .ok()?
+        .ok()?
+        .records
+        .pop()
+        .filter(|record| record.offset == offset)
+}
+
+/// A note if the queue's dead letters return to it.
+async fn dead_letter_loop(session: &Session, group: &str) -> Option<String> {
+    session.queue_settings(group).dead_letter_topic.as_ref()?;
+    let listed = tokio::time::timeout(ACTIVITY_TIMEOUT, session.call(ListQueuesRequest {})).await;
+    let mut queues = listed.ok()?.ok()?.queues.into_iter();
+    let names = queues
+        .find(|queue| queue.group_id == group)?
+        .dead_letter_loop;
+    (!names.is_empty()).then(|| {
+        format!(
+            "Dead letters circulate among these queues, so a failing record is never finished: {}.",
+            names.join(", ")
+        )
+    })
 }
 
 pub(super) async fn explain_group(

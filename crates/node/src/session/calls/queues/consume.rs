@@ -11,8 +11,9 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_proto::v1::{
     AcknowledgeRequest, AcknowledgeResponse, AcknowledgeResult, AcknowledgeType, Acknowledgement,
-    ReceiveRequest, ReceiveResponse,
+    FetchOnceRequest, ReceiveRequest, ReceiveResponse,
 };
+use timberline_state::metadata::plan::QUEUE_OPERATIONS_LEVEL;
 use timberline_state::metadata::table::topic_id;
 use timberline_state::queues::delivery::{Holder, NotHeld, Outcome};
 use timberline_state::queues::settings::DELAY_MS_MAX;
@@ -111,10 +112,25 @@ async fn receive_at(
         max_wait_ms: permit.as_ref().map_or(0, |_| wait.as_millis() as i64),
         ..request.clone()
     };
-    let response = tokio::select! {
+    let mut response = tokio::select! {
         response = session.forward_to_broker(leader, &forwarded, wait + LEADER_RESPONSE_TIMEOUT) => response?,
         () = node.lifecycle.reached(Phase::Draining) => return Err(api_errors::draining()),
     };
+    for large in response.records.iter_mut().filter(|at| at.record.is_none()) {
+        let receipt = pb::Receipt::decode(large.receipt.clone()).unwrap_or_default();
+        let fetch = FetchOnceRequest {
+            topic: Some(named(&large.topic)),
+            partition: large.partition,
+            offset: receipt.offset,
+            ..FetchOnceRequest::default()
+        };
+        let record = session
+            .record_in_parts(leader, fetch, LEADER_RESPONSE_TIMEOUT)
+            .await?;
+        large.record = record.filter(|record| record.offset == receipt.offset);
+    }
+    // The lock of a record that was deleted meanwhile expires.
+    response.records.retain(|at| at.record.is_some());
     if permit.is_none() && response.records.is_empty() {
         tokio::time::sleep(wait.min(TURN)).await;
     }
@@ -126,7 +142,7 @@ async fn receive_locally(
     request: &ReceiveRequest,
     wait: Duration,
 ) -> Result<ReceiveResponse, ApiError> {
-    let mut worker = session.worker_for(&request.group_id, vec![request.topic.clone()])?;
+    let mut worker = session.worker_for(&request.group_id, "", vec![request.topic.clone()])?;
     worker.keep_locks();
     let limits = QueueLimits {
         max_records: request.max_records.clamp(1, RECORDS_MAX).into(),
@@ -135,8 +151,17 @@ async fn receive_locally(
         wait,
     };
     let records = worker.receive(session, limits).await?;
-    let response = ReceiveResponse { records };
+    let mut response = ReceiveResponse { records };
     if !session.is_from_peer() || response.encoded_len() <= FORWARDED_BYTES_MAX {
+        return Ok(response);
+    }
+    if session.node.metadata.table().feature_level() >= QUEUE_OPERATIONS_LEVEL {
+        // Only the first record may exceed the limit on bytes. The caller fetches it in parts.
+        response
+            .records
+            .iter_mut()
+            .take(1)
+            .for_each(|large| large.record = None);
         return Ok(response);
     }
     let returned = response.records.into_iter().map(|record| Acknowledgement {
@@ -164,13 +189,16 @@ fn parse(acknowledgement: &Acknowledgement) -> Result<(Uuid, pb::Receipt, Outcom
         receipt.ok_or_else(|| ApiError::invalid("receipt", "the receipt is malformed"))?;
     let outcome = match (acknowledgement.r#type(), acknowledgement.delay_ms) {
         (AcknowledgeType::Accept, _) => Outcome::Accept,
+        (AcknowledgeType::Release, None) if acknowledgement.is_interrupted => Outcome::Abandon,
         (AcknowledgeType::Release, Some(ms)) if !(0..=DELAY_MS_MAX.into()).contains(&ms) => {
             return Err(ApiError::invalid(
                 "delay_ms",
                 "the delay must be from 0 to 7 days",
             ));
         }
-        (AcknowledgeType::Release, delay_ms) => Outcome::Release(delay_ms.map(|ms| ms as u32)),
+        (AcknowledgeType::Release, delay_ms) => {
+            Outcome::release(delay_ms.map(|ms| ms as u32), &acknowledgement.reason)
+        }
         (AcknowledgeType::Reject, _) => Outcome::reject(&acknowledgement.reason),
         (AcknowledgeType::Renew, _) => Outcome::Renew,
         (AcknowledgeType::Return, _) => Outcome::Return,

@@ -1,12 +1,16 @@
 //! Queue calls. Any broker serves them, and calls the queue's coordinator on its own behalf.
 //!
 //! This module has membership and administration. `consume`: receiving and acknowledging by
-//! receipt. `redrive`: returning dead letters.
+//! receipt. `records`: single records. `redrive`: returning dead letters. `loops`: dead letters that
+//! return by themselves.
 
 pub(super) mod consume;
+mod loops;
+pub(super) mod records;
 pub(super) mod redrive;
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, queue_command::Kind};
@@ -20,12 +24,14 @@ use timberline_state::queues::{PARTITIONS, TOPIC};
 
 use super::groups::{calls::check_count, convert, lag};
 use crate::queues::leader::COPY_PROBLEM;
-use crate::queues::monitor::{add_lag, add_names};
+use crate::queues::monitor::{add_dead_letters, add_lag, add_names};
 use crate::session::confirm::is_known;
 use crate::session::{Operation, Resource, Session};
 
 /// The heartbeat interval while a subscribed topic is unknown, because it may have just been created.
 const MISSING_TOPIC_HEARTBEAT_MS: u32 = 500;
+/// How long a change of the metadata waits for the queue coordinators, in order to check it.
+const WARNING_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(in crate::session) fn check_id(group: &str) -> Result<(), ApiError> {
     check_group_id(group).map_err(|error| convert::error(&error))
@@ -35,6 +41,16 @@ fn named(name: &str) -> TopicRef {
     TopicRef {
         r#ref: Some(topic_ref::Ref::Name(name.to_owned())),
     }
+}
+
+/// # Errors
+/// `INVALID_CONFIG` if the queue has none.
+fn dead_letter_topic(session: &Session, group: &str) -> Result<String, ApiError> {
+    let name = session.queue_settings(group).dead_letter_topic.clone();
+    name.ok_or_else(|| {
+        let message = format!("the queue has no dead-letter topic; see {DEAD_LETTER_TOPIC}");
+        ApiError::new(Reason::InvalidConfig, message)
+    })
 }
 
 /// The response to a Kafka client's heartbeat.
@@ -159,6 +175,14 @@ impl Session {
             .queues
             .retain(|queue| self.may_describe_group(&queue.group_id));
         response.queues.sort_by(|a, b| a.group_id.cmp(&b.group_id));
+        let mut targets = Vec::new();
+        for queue in &mut response.queues {
+            queue.topics.retain(|topic| self.may_describe_topic(topic));
+            let settings = self.queue_settings(&queue.group_id);
+            queue.is_ordered = settings.is_ordered;
+            targets.push(settings.dead_letter_topic.clone());
+        }
+        loops::mark_loops(&mut response.queues, &targets);
         response
     }
 
@@ -175,6 +199,27 @@ impl Session {
             .filter(|hosted| hosted.leader_state().is_local);
         self.list_queues_of(led.map(|hosted| hosted.number).collect())
             .await
+    }
+
+    /// Logs that adding partitions to a topic breaks the order of its ordered queues. Kafka's
+    /// protocol has no warnings for the caller.
+    pub(super) async fn warn_of_ordered_queues(&self, topic: &str) {
+        let is_ordered = |group: &String| self.queue_settings(group).is_ordered;
+        if !self.configured_groups().iter().any(is_ordered) {
+            return;
+        }
+        let listed = self.list_queues_of((0..PARTITIONS).collect());
+        let listed = tokio::time::timeout(WARNING_TIMEOUT, listed).await;
+        for queue in listed.unwrap_or_default().queues {
+            if queue.is_ordered && queue.topics.iter().any(|name| name == topic) {
+                let group = queue.group_id;
+                tracing::warn!(
+                    group,
+                    topic,
+                    "partitions were added to the topic of an ordered queue; new records of a key may overtake its unfinished ones"
+                );
+            }
+        }
     }
 
     /// The visible groups that have settings.
@@ -256,6 +301,8 @@ pub(super) async fn describe(
         {
             partition.problem = COPY_PROBLEM.to_owned();
         }
+    } else if !request.no_lag && config.settings.dead_letter_topic.is_some() {
+        add_dead_letters(&node.replicas, std::slice::from_mut(&mut queue)).await;
     }
     Ok(queue)
 }
@@ -289,6 +336,26 @@ pub(super) async fn describe_config(
     })
 }
 
+/// # Errors
+/// `INVALID_CONFIG` if the queue is known to read the topic.
+async fn check_not_read(session: &Session, group: &str, topic: &str) -> Result<(), ApiError> {
+    let described = session.queue_command(group, Some(Kind::Describe(false)));
+    let described = tokio::time::timeout(WARNING_TIMEOUT, described).await;
+    let queue = described.ok().and_then(|reply| reply.ok()?.description);
+    let id = session
+        .node
+        .directory
+        .by_name(topic)
+        .map(|topic| id_bytes(topic.id));
+    let mut partitions = queue.iter().flat_map(|queue| &queue.partitions);
+    if partitions.any(|at| Some(&at.topic_id) == id.as_ref()) {
+        let message =
+            format!("the queue reads `{topic}`, which therefore cannot be its dead-letter topic");
+        return Err(ApiError::new(Reason::InvalidConfig, message).with_field(DEAD_LETTER_TOPIC));
+    }
+    Ok(())
+}
+
 pub(super) async fn configure(
     session: &Session,
     request: v1::AlterQueueConfigRequest,
@@ -301,6 +368,7 @@ pub(super) async fn configure(
     for topic in targets.filter_map(|change| change.value.as_deref().map(str::trim)) {
         if !topic.is_empty() {
             session.allow(Operation::Write, Resource::Topic(topic))?;
+            check_not_read(session, &request.group_id, topic).await?;
         }
     }
     let user = session.caller.user();
@@ -364,7 +432,15 @@ pub(super) async fn reset(
         }
     }
     if !request.validate_only && (!partitions.is_empty() || queue.workers > 0) {
-        let kind = Kind::Reset(pb::ResetDelivery { partitions });
+        let resolved = results.iter().filter(|result| result.error.is_none());
+        let topics = resolved.map(|result| v1::TopicPartitions {
+            topic_id: result.topic_id.clone(),
+            topic: result.topic.clone(),
+            partitions: Vec::new(),
+        });
+        let mut topics = Vec::from_iter(topics);
+        topics.dedup();
+        let kind = Kind::Reset(pb::ResetDelivery { partitions, topics });
         session.creating_queue(group, Some(kind)).await?;
     }
     Ok(v1::ResetOffsetsResponse { results })

@@ -1,19 +1,22 @@
 //! Returns dead letters to their queue by reopening the original offsets, for that group only.
 //!
 //! The position in the dead-letter topic is stored after each page, so an interrupted redrive
-//! repeats at most one page.
+//! repeats at most one page. A lease of the coordinator lets one page run at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::internal::{self as pb, queue_command::Kind};
-use timberline_proto::v1::{self, MissingOriginal, RedriveQueueRequest, RedriveQueueResponse};
+use timberline_proto::error::ApiError;
+use timberline_proto::internal::{self as pb, queue_command::Kind, redrive_lease::Action};
+use timberline_proto::v1::{
+    self, MissingOriginal, RedriveQueueRequest, RedriveQueueResponse, RedriveSelectionRequest,
+};
+use timberline_state::metadata::plan;
 use timberline_state::metadata::table::id_bytes;
-use timberline_state::queues::settings::DEAD_LETTER_TOPIC;
+use timberline_state::queues::redriven::{RANGES_MAX, Redriven};
 use uuid::Uuid;
 
 use super::named;
-use crate::queues::leader::Origin;
+use crate::queues::leader::{KEY_BYTES_MAX, Origin};
 use crate::replication::positions::{PositionQuery, fetch_positions};
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::{Operation, Session};
@@ -28,6 +31,18 @@ type Original = (Uuid, i32, i64);
 
 fn original((_, origin, offset): &Letter) -> Original {
     (origin.topic_id, origin.partition, *offset)
+}
+
+/// The ID of the topic that has an original now, if a restore has given it a new one.
+fn restored_id(session: &Session, origin: &Origin, offset: i64) -> Option<Uuid> {
+    let table = session.node.metadata.table();
+    let topic = table.topic_named(&origin.topic)?;
+    let restore = topic.restore.as_ref()?;
+    let partition = restore
+        .partitions
+        .get(usize::try_from(origin.partition).ok()?)?;
+    let is_source = |source: &pb::RestoreOrigin| source.topic_id == id_bytes(origin.topic_id);
+    (offset < partition.end && restore.origins.iter().any(is_source)).then_some(topic.id)
 }
 
 /// Runs at the partition's leader.
@@ -135,20 +150,58 @@ async fn republish(
     Ok(())
 }
 
-pub(in crate::session::calls) async fn redrive(
+fn matches(selection: &RedriveSelectionRequest, (record, origin, offset): &Letter) -> bool {
+    (selection.key.as_ref()).is_none_or(|key| record.key.as_ref() == Some(key))
+        && Origin::reason(record).contains(&selection.reason)
+        && selection
+            .since_ms
+            .is_none_or(|since| record.timestamp_ms >= since)
+        && selection
+            .until_ms
+            .is_none_or(|until| record.timestamp_ms < until)
+        && (selection.source_topic.is_empty() || selection.source_topic == origin.topic)
+        && selection
+            .source_partition
+            .is_none_or(|number| number == origin.partition)
+        && (selection.source_offsets.is_empty() || selection.source_offsets.contains(offset))
+}
+
+fn summary((record, origin, offset): &Letter) -> v1::DeadLetterSummary {
+    let excerpt = |text: &str| text.chars().take(KEY_BYTES_MAX).collect();
+    v1::DeadLetterSummary {
+        topic: excerpt(&origin.topic),
+        partition: origin.partition,
+        offset: *offset,
+        key: (record.key.as_ref()).map(|key| key.slice(..key.len().min(KEY_BYTES_MAX))),
+        reason: excerpt(Origin::reason(record)),
+        timestamp_ms: record.timestamp_ms,
+    }
+}
+
+/// One page of a dead-letter partition.
+struct Page {
+    queue: v1::DescribeQueueResponse,
+    redriven: Redriven,
+    /// The offset at which the page begins.
+    start: i64,
+    selected: Vec<Letter>,
+    /// The offsets of the queue's other dead letters that await a redrive.
+    kept: Vec<i64>,
+    response: RedriveQueueResponse,
+}
+
+async fn read_page(
     session: &Session,
-    request: RedriveQueueRequest,
-) -> Result<RedriveQueueResponse, ApiError> {
+    request: &RedriveQueueRequest,
+    selection: &RedriveSelectionRequest,
+) -> Result<Page, ApiError> {
     let (group, partition) = (&request.group_id, request.partition);
     session.confirm_metadata().await?;
     let queue = session
         .queue_command(group, Some(Kind::Describe(true)))
         .await?;
     let queue = queue.description.unwrap_or_default();
-    let Some(name) = session.queue_settings(group).dead_letter_topic.clone() else {
-        let message = format!("the queue has no dead-letter topic; see {DEAD_LETTER_TOPIC}");
-        return Err(ApiError::new(Reason::InvalidConfig, message));
-    };
+    let name = super::dead_letter_topic(session, group)?;
     let topic = session.topic(Operation::Read, Some(&named(&name)))?;
     topic.check_number(partition)?;
     let query = PositionQuery {
@@ -161,84 +214,205 @@ pub(in crate::session::calls) async fn redrive(
     let ends = fetch_positions(&session.node.replicas, &[query])
         .await
         .remove(0)?;
-    let mut position = v1::RedrivePosition {
-        topic_id: id_bytes(topic.id),
-        partition,
-        offset: 0,
-    };
-    let stored = queue
-        .redriven
-        .iter()
-        .find(|at| (&at.topic_id, at.partition) == (&position.topic_id, partition));
-    let offset = stored.map_or(0, |at| at.offset).max(ends.log_start);
+    let mut redriven = Redriven::of(&queue.redriven, topic.id, partition);
+    redriven.add(0..ends.log_start);
     let end_offset = request.end_offset.unwrap_or(ends.end).min(ends.end);
-    let mut response = RedriveQueueResponse {
-        next_offset: end_offset,
-        end_offset,
-        ..RedriveQueueResponse::default()
+    let mut page = Page {
+        queue,
+        start: redriven.next(selection.from_offset.max(0)),
+        redriven,
+        selected: Vec::new(),
+        kept: Vec::new(),
+        response: RedriveQueueResponse {
+            next_offset: end_offset,
+            end_offset,
+            ..RedriveQueueResponse::default()
+        },
     };
-    if offset >= end_offset {
-        return Ok(response);
+    if page.start >= end_offset {
+        return Ok(page);
     }
-    let page = session.call(v1::FetchOnceRequest {
+    let fetched = session.call(v1::FetchOnceRequest {
         topic: Some(named(&name)),
         partition,
-        offset,
+        offset: page.start,
         max_records: PAGE_RECORDS as i32,
         ..v1::FetchOnceRequest::default()
     });
-    let page = page.await?;
-    response.next_offset = page.next_offset.min(end_offset);
-    let records = page
+    let fetched = fetched.await?;
+    page.response.next_offset = fetched.next_offset.min(end_offset);
+    let awaits =
+        |record: &v1::Record| record.offset < end_offset && !page.redriven.contains(record.offset);
+    let letters = fetched
         .records
         .into_iter()
-        .filter(|record| record.offset < end_offset);
-    let letters = records.filter_map(|record| {
-        let (origin, offset) = Origin::of(&record).filter(|(origin, _)| origin.group == *group)?;
-        Some((record, origin, offset))
-    });
-    let mut letters: Vec<Letter> = letters.collect();
-    let (missing, mut replacements) = (
-        reopen_all(session, &queue, &letters, true).await?,
-        Vec::new(),
-    );
-    for letter in letters
-        .iter()
-        .filter(|letter| missing.contains(&original(letter)))
-    {
-        let cause = match (request.missing(), replacement(session, &queue, letter)) {
-            (MissingOriginal::Skip, _) => continue,
-            (MissingOriginal::Stop, _) => String::new(),
-            (MissingOriginal::Republish, Err(cause)) => format!(", and {cause}"),
-            (MissingOriginal::Republish, Ok(request)) => {
-                replacements.push(request);
-                continue;
-            }
-        };
-        let (record, origin, offset) = letter;
-        let topic: String = origin.topic.chars().take(249).collect();
-        response.stopped = format!(
-            "offset {offset} is no longer in partition {} of {topic:?}{cause}",
-            origin.partition
-        );
-        response.next_offset = record.offset;
-        break;
+        .filter(awaits)
+        .filter_map(|record| {
+            let (mut origin, offset) =
+                Origin::of(&record).filter(|(origin, _)| origin.group == *group)?;
+            origin.topic_id = restored_id(session, &origin, offset).unwrap_or(origin.topic_id);
+            Some((record, origin, offset))
+        });
+    let (selected, kept): (Vec<Letter>, Vec<Letter>) =
+        letters.partition(|letter| matches(selection, letter));
+    let limit = usize::try_from(selection.max_records)
+        .ok()
+        .filter(|limit| *limit > 0);
+    if let Some((first_excess, ..)) = limit.and_then(|limit| selected.get(limit)) {
+        page.response.next_offset = first_excess.offset;
     }
-    letters.retain(|(record, ..)| record.offset < response.next_offset);
+    (page.selected, page.kept) = (
+        selected,
+        kept.iter().map(|(record, ..)| record.offset).collect(),
+    );
+    page.end_before(page.response.next_offset);
+    Ok(page)
+}
+
+impl Page {
+    fn end_before(&mut self, offset: i64) {
+        self.response.next_offset = offset;
+        self.selected.retain(|(record, ..)| record.offset < offset);
+        self.kept.retain(|kept| *kept < offset);
+    }
+
+    /// Ends the page before the first missing original that stops the redrive. Returns the records
+    /// that replace the earlier ones.
+    fn replace_missing(
+        &mut self,
+        session: &Session,
+        missing: &BTreeSet<Original>,
+        policy: MissingOriginal,
+    ) -> Vec<v1::ProduceOnceRequest> {
+        let mut replacements = Vec::new();
+        for letter in self
+            .selected
+            .iter()
+            .filter(|letter| missing.contains(&original(letter)))
+        {
+            let cause = match (policy, replacement(session, &self.queue, letter)) {
+                (MissingOriginal::Skip, _) => continue,
+                (MissingOriginal::Stop, _) => String::new(),
+                (MissingOriginal::Republish, Err(cause)) => format!(", and {cause}"),
+                (MissingOriginal::Republish, Ok(request)) => {
+                    replacements.push(request);
+                    continue;
+                }
+            };
+            let (record, origin, offset) = letter;
+            let topic: String = origin.topic.chars().take(249).collect();
+            self.response.stopped = format!(
+                "offset {offset} is no longer in partition {} of {topic:?}{cause}",
+                origin.partition
+            );
+            self.end_before(record.offset);
+            break;
+        }
+        replacements
+    }
+
+    /// The position after this page.
+    fn position(&mut self) -> Result<v1::RedrivePosition, ApiError> {
+        let mut from = self.start;
+        for kept in self.kept.iter().chain([&self.response.next_offset]) {
+            self.redriven.add(from..*kept);
+            from = kept + 1;
+        }
+        let position = self.redriven.position();
+        if position.handled.len() > RANGES_MAX {
+            let message = format!(
+                "selective redrives have left {RANGES_MAX} gaps among the dead letters; redrive or trim the oldest ones first"
+            );
+            return Err(ApiError::invalid("redrive", message));
+        }
+        Ok(position)
+    }
+}
+
+async fn lease(session: &Session, group: &str, id: u64, action: Action) -> Result<(), ApiError> {
+    let kind = Kind::RedriveLease(pb::RedriveLease {
+        id,
+        action: action.into(),
+    });
+    session.queue_command(group, Some(kind)).await.map(drop)
+}
+
+async fn redrive_page(
+    session: &Session,
+    selection: RedriveSelectionRequest,
+    lease_id: u64,
+) -> Result<RedriveQueueResponse, ApiError> {
+    let request = selection.redrive.clone().unwrap_or_default();
+    let mut page = read_page(session, &request, &selection).await?;
+    if page.start >= page.response.end_offset {
+        return Ok(page.response);
+    }
+    let missing = reopen_all(session, &page.queue, &page.selected, true).await?;
+    let replacements = page.replace_missing(session, &missing, request.missing());
+    let position = page.position()?;
+    lease(session, &request.group_id, lease_id, Action::Renew).await?;
     // This can fail permanently, so it precedes the reopening, which every attempt would repeat.
+    let Page {
+        queue,
+        selected,
+        mut response,
+        ..
+    } = page;
     response.republished = replacements.len() as i64;
     republish(session, replacements).await?;
     // A record may have been deleted since the check.
-    let missing = reopen_all(session, &queue, &letters, false).await?;
-    let lacking = letters
+    let missing = reopen_all(session, &queue, &selected, false).await?;
+    let lacking = selected
         .iter()
         .filter(|letter| missing.contains(&original(letter)))
         .count() as i64;
-    response.reopened = letters.len() as i64 - lacking;
+    response.reopened = selected.len() as i64 - lacking;
     response.skipped = lacking - response.republished;
-    position.offset = response.next_offset;
     session
-        .queue_command(group, Some(Kind::Redriven(position)))
+        .queue_command(&request.group_id, Some(Kind::Redriven(position)))
         .await?;
     Ok(response)
+}
+
+async fn redrive_alone(
+    session: &Session,
+    group: &str,
+    selection: RedriveSelectionRequest,
+) -> Result<RedriveQueueResponse, ApiError> {
+    let id = rand::random();
+    lease(session, group, id, Action::Acquire).await?;
+    let response = Box::pin(redrive_page(session, selection, id)).await;
+    // The lease also ends by itself.
+    let _ = lease(session, group, id, Action::Release).await;
+    response
+}
+
+pub(in crate::session::calls) async fn redrive(
+    session: &Session,
+    request: RedriveQueueRequest,
+) -> Result<RedriveQueueResponse, ApiError> {
+    let all = RedriveSelectionRequest {
+        redrive: Some(request.clone()),
+        ..RedriveSelectionRequest::default()
+    };
+    redrive_alone(session, &request.group_id, all).await
+}
+
+pub(in crate::session::calls) async fn redrive_selection(
+    session: &Session,
+    selection: RedriveSelectionRequest,
+) -> Result<RedriveQueueResponse, ApiError> {
+    if selection.source_offsets.len() > PAGE_RECORDS {
+        let message = format!("a request can have at most {PAGE_RECORDS} offsets");
+        return Err(ApiError::invalid("source_offsets", message));
+    }
+    let request = selection.redrive.clone().unwrap_or_default();
+    if selection.validate_only {
+        let mut page = read_page(session, &request, &selection).await?;
+        page.response.selected = page.selected.iter().map(summary).collect();
+        return Ok(page.response);
+    }
+    session.confirm_metadata().await?;
+    plan::check_queue_operations_enabled(&session.node.metadata.table(), "a selective redrive")?;
+    redrive_alone(session, &request.group_id, selection).await
 }

@@ -1,0 +1,206 @@
+//! Runs the commands of `queue work`, so that none outlives the worker.
+//!
+//! Each command has a process group, which the worker kills when the command must stop. A supervisor
+//! process does that if the worker itself is killed. It learns of the groups through a pipe, whose end
+//! tells it that the worker is gone.
+
+use std::collections::HashSet;
+use std::ffi::{OsStr, OsString};
+use std::io::{self, BufRead, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
+use std::process::{ChildStdin, ExitStatus, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde_json::json;
+use timberline_client::QueueRecord;
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+
+use crate::failure::Failure;
+
+/// The only argument of the supervisor.
+const SUPERVISOR: &str = "--supervise-queue-commands";
+/// A longer key is not passed, because it could exceed the limit on the environment. The same applies
+/// to all headers together.
+const VARIABLE_BYTES_MAX: usize = 32 << 10;
+const HEADER_PREFIX: &str = "QUEUE_HEADER_";
+
+fn kill(group: i32) {
+    if let Some(group) = Pid::from_raw(group.max(0)).filter(|group| !group.is_init()) {
+        let _ = kill_process_group(group, Signal::KILL);
+    }
+}
+
+/// Runs the supervisor, if this process is one. Each line of its input is the ID of a process group
+/// that has begun, or the negative ID of one that has ended.
+pub(crate) fn supervise() -> Option<Result<(), Failure>> {
+    std::env::args_os()
+        .nth(1)
+        .filter(|argument| argument == SUPERVISOR)?;
+    let mut groups = HashSet::new();
+    for line in io::stdin().lock().lines().map_while(Result::ok) {
+        match line.parse::<i32>() {
+            Ok(group @ 1..) => groups.insert(group),
+            ended => groups.remove(&ended.unwrap_or(0).saturating_neg()),
+        };
+    }
+    groups.into_iter().for_each(kill);
+    Some(Ok(()))
+}
+
+/// A program with its arguments.
+pub(super) struct Runner {
+    program: OsString,
+    arguments: Vec<OsString>,
+    supervisor: ChildStdin,
+}
+
+/// Kills a command and its descendants when dropped, unless the command has exited.
+struct Running<'a> {
+    runner: &'a Runner,
+    group: i32,
+    has_exited: bool,
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        if !self.has_exited {
+            kill(self.group);
+        }
+        let _ = self.runner.tell_supervisor(-self.group);
+    }
+}
+
+/// The variables that describe a record, except those that the environment cannot hold.
+fn variables(record: &QueueRecord) -> Vec<(String, OsString)> {
+    let mut variables = vec![
+        ("QUEUE_TOPIC".to_owned(), record.topic.clone().into()),
+        (
+            "QUEUE_PARTITION".to_owned(),
+            record.partition.to_string().into(),
+        ),
+        ("QUEUE_OFFSET".to_owned(), record.offset.to_string().into()),
+        (
+            "QUEUE_ATTEMPT".to_owned(),
+            record.delivery_count.to_string().into(),
+        ),
+    ];
+    let mut room = VARIABLE_BYTES_MAX;
+    let mut add = |name: String, value: &[u8], room: &mut usize| {
+        if let Some(left) = room
+            .checked_sub(value.len())
+            .filter(|_| !value.contains(&0))
+        {
+            *room = left.saturating_sub(name.len());
+            variables.push((name, OsStr::from_bytes(value).to_owned()));
+        }
+    };
+    if let Some(key) = &record.key {
+        add("QUEUE_KEY".to_owned(), key, &mut { VARIABLE_BYTES_MAX });
+    }
+    let mut listed = Vec::new();
+    for (name, value) in &record.headers {
+        let legal = |sign: char| {
+            if sign.is_ascii_alphanumeric() {
+                sign.to_ascii_uppercase()
+            } else {
+                '_'
+            }
+        };
+        if let Some(value) = value.as_ref().filter(|_| name.len() < room) {
+            add(
+                HEADER_PREFIX
+                    .chars()
+                    .chain(name.chars().map(legal))
+                    .collect(),
+                value,
+                &mut room,
+            );
+        }
+        listed.push(json!({"key": name, "value": value.as_deref().map(String::from_utf8_lossy)}));
+    }
+    let listed = serde_json::Value::from(listed).to_string();
+    add("QUEUE_HEADERS".to_owned(), listed.as_bytes(), &mut {
+        2 * VARIABLE_BYTES_MAX
+    });
+    variables
+}
+
+impl Runner {
+    /// Starts the supervisor. Returns `None` without a command.
+    pub(super) fn start(command: &[OsString]) -> Result<Option<Runner>, Failure> {
+        let Some((program, arguments)) = command.split_first() else {
+            return Ok(None);
+        };
+        let spawn = || {
+            let mut supervisor = std::process::Command::new(std::env::current_exe()?);
+            // Signals for the worker's process group must not end it.
+            supervisor.arg(SUPERVISOR).process_group(0);
+            supervisor
+                .stdin(Stdio::piped())
+                .stdout(Stdio::null())
+                .stderr(Stdio::null());
+            supervisor
+                .spawn()?
+                .stdin
+                .ok_or(io::Error::from(io::ErrorKind::BrokenPipe))
+        };
+        let supervisor = spawn().map_err(|error| {
+            Failure::failed(format!("cannot start the commands' supervisor: {error}"))
+        })?;
+        Ok(Some(Runner {
+            program: program.clone(),
+            arguments: arguments.to_vec(),
+            supervisor,
+        }))
+    }
+
+    fn tell_supervisor(&self, group: i32) -> io::Result<()> {
+        // One short write to a pipe is atomic.
+        (&self.supervisor).write_all(format!("{group}\n").as_bytes())
+    }
+
+    /// Runs the command for a record. Dropping the future kills the command.
+    pub(super) async fn run(&self, record: &QueueRecord) -> Result<ExitStatus, String> {
+        let failed = |error| format!("cannot run {:?}: {error}", self.program);
+        let mut command = Command::new(&self.program);
+        // A group of its own also keeps Ctrl-C from interrupting the command.
+        command
+            .args(&self.arguments)
+            .stdin(Stdio::piped())
+            .process_group(0);
+        for (name, _) in std::env::vars_os() {
+            if name == "QUEUE_KEY"
+                || name == "QUEUE_HEADERS"
+                || name.as_bytes().starts_with(HEADER_PREFIX.as_bytes())
+            {
+                command.env_remove(name);
+            }
+        }
+        let mut child = command.envs(variables(record)).spawn().map_err(failed)?;
+        let mut running = Running {
+            runner: self,
+            group: child.id().map_or(0, |id| id as i32),
+            has_exited: false,
+        };
+        // The supervisor may have been stopped together with the worker, which finishes its commands.
+        let _ = self.tell_supervisor(running.group);
+        let input = child.stdin.take();
+        let feed = async {
+            // The command need not read its input.
+            if let Some(mut input) = input {
+                let _ = input
+                    .write_all(record.value.as_deref().unwrap_or_default())
+                    .await;
+            }
+            std::future::pending().await
+        };
+        let status = tokio::select! {
+            status = child.wait() => status.map_err(failed)?,
+            never = feed => never,
+        };
+        running.has_exited = true;
+        Ok(status)
+    }
+}

@@ -1,0 +1,169 @@
+//! `timberline queue redrive`.
+
+use std::ffi::OsString;
+use std::num::NonZeroU32;
+use std::os::unix::ffi::OsStringExt;
+
+use clap::Args;
+use clap_complete::ArgValueCandidates;
+use serde_json::json;
+use timberline_client::{DeadLetter, MissingOriginal, Redrive, RedriveOptions};
+
+use super::failure;
+use super::records::key_text;
+use crate::complete::{queues, topics};
+use crate::connect::AdminArgs;
+use crate::failure::Failure;
+use crate::output::{columns, print, printable};
+use crate::values::{count, parse_instant, show_time};
+
+/// Return dead letters to the queue, with no attempts used.
+///
+/// The original records are delivered again, to this queue only. The dead-letter topic is
+/// unchanged, and later redrives omit the dead letters that this one has handled. It stops at a
+/// dead letter whose original retention or compaction has deleted.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  timberline queue redrive emails
+  timberline queue redrive emails --reason 'code 75' --since -2h --dry-run
+  timberline queue redrive emails --key customer-7 --rate 10
+  timberline queue redrive emails --republish
+
+TIME is RFC 3339 with a zone, @UNIX_TIME, or a relative time such as -15m.")]
+pub(super) struct RedriveArgs {
+    #[arg(add = ArgValueCandidates::new(queues))]
+    queue: String,
+    /// Only records with this key.
+    #[arg(long)]
+    key: Option<OsString>,
+    /// Only dead letters whose reason contains this text.
+    #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    reason: Option<String>,
+    /// Only records that became dead letters at or after this time.
+    #[arg(long, value_name = "TIME", value_parser = parse_instant, allow_hyphen_values = true)]
+    since: Option<i64>,
+    /// Only records that became dead letters before this time.
+    #[arg(long, value_name = "TIME", value_parser = parse_instant, allow_hyphen_values = true)]
+    until: Option<i64>,
+    /// Only records of this topic of the queue.
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new(), add = ArgValueCandidates::new(topics))]
+    topic: Option<String>,
+    /// Only records of this partition of the queue.
+    #[arg(long, value_name = "N")]
+    partition: Option<i32>,
+    /// Only the records at these original offsets, separated by commas.
+    #[arg(long = "offset", value_name = "N,…", value_delimiter = ',')]
+    offsets: Vec<i64>,
+    /// Stop after this many dead letters.
+    #[arg(long, value_name = "N")]
+    limit: Option<u64>,
+    /// Return at most this many records per second.
+    #[arg(long, value_name = "N")]
+    rate: Option<NonZeroU32>,
+    /// List the selected dead letters without returning them.
+    #[arg(long)]
+    dry_run: bool,
+    /// If an original is gone, append its copy to the topic, where every group reads it.
+    #[arg(long)]
+    republish: bool,
+    /// If an original is gone, skip its dead letter.
+    #[arg(long, conflicts_with = "republish")]
+    skip_missing: bool,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+impl RedriveArgs {
+    fn options(&self) -> RedriveOptions {
+        let mut options = RedriveOptions::default();
+        options.missing = match (self.republish, self.skip_missing) {
+            (true, _) => MissingOriginal::Republish,
+            (_, true) => MissingOriginal::Skip,
+            _ => MissingOriginal::Stop,
+        };
+        options.key = self.key.clone().map(|key| key.into_vec().into());
+        (options.reason, options.topic) = (self.reason.clone(), self.topic.clone());
+        (options.since_ms, options.until_ms) = (self.since, self.until);
+        (options.partition, options.offsets) = (self.partition, self.offsets.clone());
+        (options.limit, options.rate, options.dry_run) = (self.limit, self.rate, self.dry_run);
+        options
+    }
+}
+
+fn print_selection(args: &RedriveArgs, found: &Redrive) -> Result<(), Failure> {
+    let letters = found.selected.iter().map(|letter| {
+        json!({
+            "topic": letter.topic,
+            "partition": letter.partition,
+            "offset": letter.offset,
+            "key": letter.key.as_deref().map(key_text),
+            "reason": letter.reason,
+            "timestamp_ms": letter.timestamp_ms,
+        })
+    });
+    let value = json!({"queue": args.queue, "matched": found.matched, "dead_letters": Vec::from_iter(letters)});
+    print(args.common.output, &value, || {
+        let row = |letter: &DeadLetter| {
+            vec![
+                printable(&letter.topic),
+                letter.partition.to_string(),
+                letter.offset.to_string(),
+                letter
+                    .key
+                    .as_deref()
+                    .map_or("-".to_owned(), |key| printable(&key_text(key))),
+                show_time(letter.timestamp_ms),
+                printable(&letter.reason),
+            ]
+        };
+        let headers = ["TOPIC", "PARTITION", "OFFSET", "KEY", "FAILED", "REASON"];
+        let table = match found.selected.is_empty() {
+            true => String::new(),
+            false => columns(
+                &headers,
+                &headers[1..3],
+                found.selected.iter().map(row).collect(),
+            ),
+        };
+        format!(
+            "{table}{} selected for queue {}\n",
+            count(found.matched, "dead letter"),
+            args.queue
+        )
+    })
+}
+
+pub(super) async fn redrive(args: RedriveArgs) -> Result<(), Failure> {
+    let (admin, options) = (args.common.admin().await?, args.options());
+    let done = admin
+        .redrive_selection(&args.queue, &options)
+        .await
+        .map_err(failure)?;
+    if args.dry_run {
+        return print_selection(&args, &done);
+    }
+    let value = json!({
+        "queue": args.queue,
+        "reopened": done.reopened,
+        "republished": done.republished,
+        "skipped": done.skipped,
+        "stopped": done.stopped,
+    });
+    print(args.common.output, &value, || {
+        let returned = count(done.reopened + done.republished, "record");
+        let mut text = format!("returned {returned} to queue {}", args.queue);
+        if done.republished > 0 {
+            text += &format!(", {} by republishing", done.republished);
+        }
+        if done.skipped > 0 {
+            text += &format!("; skipped {}", done.skipped);
+        }
+        text + "\n"
+    })?;
+    match done.stopped.first() {
+        None => Ok(()),
+        Some(cause) => Err(Failure::failed(format!("the redrive stopped: {}", printable(cause)))
+            .next("Continue with --republish to append the dead letter's copy to the topic, or with --skip-missing.")),
+    }
+}

@@ -1,0 +1,252 @@
+//! [`Admin`] methods that return dead letters to their queue.
+
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::v1;
+use tokio::time::{Instant, sleep_until};
+
+use crate::admin::Admin;
+use crate::admin_queues::{DEAD_LETTER_TOPIC, call};
+use crate::connection::Connection;
+use crate::error::Result;
+
+/// Maximum number of dead letters per request, and in the result of a dry run.
+const PAGE_RECORDS: u64 = 1_000;
+const SELECTED_MAX: usize = 10_000;
+/// A redrive with a rate sends about this many requests per second.
+const PAGES_PER_SECOND: u32 = 5;
+
+/// What a redrive does with a dead letter whose original is no longer in its topic.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MissingOriginal {
+    /// Stops before it.
+    #[default]
+    Stop,
+    /// Appends the copy to the source topic, where every group reads it.
+    Republish,
+    /// Counts it and continues.
+    Skip,
+}
+
+/// The result of a redrive.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Redrive {
+    /// Originals that were made available again.
+    pub reopened: i64,
+    /// Copies that were appended in place of missing originals.
+    pub republished: i64,
+    /// Dead letters that were skipped because their originals are missing.
+    pub skipped: i64,
+    /// For each partition of the dead-letter topic in which the redrive stopped, the reason.
+    pub stopped: Vec<String>,
+    /// In a dry run, the number of dead letters that match.
+    pub matched: i64,
+    /// In a dry run, the first 10,000 of them.
+    pub selected: Vec<DeadLetter>,
+}
+
+/// A dead letter that awaits a redrive.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeadLetter {
+    /// The original's topic.
+    pub topic: String,
+    /// The original's partition.
+    pub partition: i32,
+    /// The original's offset.
+    pub offset: i64,
+    /// The first 256 bytes of the key.
+    pub key: Option<Bytes>,
+    /// Why the record became a dead letter.
+    pub reason: String,
+    /// When it did, in milliseconds since the Unix epoch.
+    pub timestamp_ms: i64,
+}
+
+/// Which dead letters a redrive returns, and how fast. A dead letter must meet all conditions. The
+/// default returns all at once.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RedriveOptions {
+    /// What to do if an original is gone.
+    pub missing: MissingOriginal,
+    /// Only this key.
+    pub key: Option<Bytes>,
+    /// Only reasons that contain this text.
+    pub reason: Option<String>,
+    /// Only dead letters from this time on, in milliseconds since the Unix epoch.
+    pub since_ms: Option<i64>,
+    /// Only those before this time.
+    pub until_ms: Option<i64>,
+    /// Only originals in this topic.
+    pub topic: Option<String>,
+    /// Only originals in this partition.
+    pub partition: Option<i32>,
+    /// Only originals at these offsets, of which there may be 1,000. If empty, any offset.
+    pub offsets: Vec<i64>,
+    /// At most this many.
+    pub limit: Option<u64>,
+    /// At most this many per second.
+    pub rate: Option<NonZeroU32>,
+    /// Lists the dead letters and changes nothing.
+    pub dry_run: bool,
+}
+
+impl RedriveOptions {
+    fn request(&self, group: &str, partition: i32) -> v1::RedriveSelectionRequest {
+        let missing = match self.missing {
+            MissingOriginal::Stop => v1::MissingOriginal::Stop,
+            MissingOriginal::Republish => v1::MissingOriginal::Republish,
+            MissingOriginal::Skip => v1::MissingOriginal::Skip,
+        };
+        v1::RedriveSelectionRequest {
+            redrive: Some(v1::RedriveQueueRequest {
+                group_id: group.to_owned(),
+                partition,
+                end_offset: None,
+                missing: missing.into(),
+            }),
+            validate_only: self.dry_run,
+            key: self.key.clone(),
+            reason: self.reason.clone().unwrap_or_default(),
+            since_ms: self.since_ms,
+            until_ms: self.until_ms,
+            source_topic: self.topic.clone().unwrap_or_default(),
+            source_partition: self.partition,
+            source_offsets: self.offsets.clone(),
+            ..v1::RedriveSelectionRequest::default()
+        }
+    }
+
+    /// The size of the next page, which is 0 at the limit.
+    fn page_size(&self, done: u64) -> u64 {
+        let rate = self.rate.filter(|_| !self.dry_run);
+        let paced = rate.map_or(PAGE_RECORDS, |rate| {
+            (rate.get() / PAGES_PER_SECOND).max(1).into()
+        });
+        let left = self
+            .limit
+            .map_or(u64::MAX, |limit| limit.saturating_sub(done));
+        paced.min(left).min(PAGE_RECORDS)
+    }
+}
+
+impl Redrive {
+    fn add(&mut self, page: v1::RedriveQueueResponse) {
+        self.reopened += page.reopened;
+        self.republished += page.republished;
+        self.skipped += page.skipped;
+        self.matched += page.selected.len() as i64;
+        self.stopped
+            .extend(Some(page.stopped).filter(|cause| !cause.is_empty()));
+        let room = SELECTED_MAX.saturating_sub(self.selected.len());
+        let letters = page.selected.into_iter().take(room);
+        self.selected.extend(letters.map(|letter| DeadLetter {
+            topic: letter.topic,
+            partition: letter.partition,
+            offset: letter.offset,
+            key: letter.key,
+            reason: letter.reason,
+            timestamp_ms: letter.timestamp_ms,
+        }));
+    }
+
+    fn handled(&self) -> u64 {
+        (self.reopened + self.republished + self.skipped + self.matched).unsigned_abs()
+    }
+}
+
+impl Admin {
+    /// Returns the dead letters that have not been redriven yet to the queue, with no attempts
+    /// used. Other groups do not see them again.
+    ///
+    /// Cancel-safe: the next redrive continues, and repeats at most a thousand records.
+    ///
+    /// # Errors
+    /// `INVALID_CONFIG` without a dead-letter topic, `UNKNOWN_GROUP`, `PERMISSION_DENIED`;
+    /// `GROUP_FULL` if the workers must catch up first.
+    pub fn redrive_queue<'a>(
+        &'a self,
+        group: &'a str,
+        missing: MissingOriginal,
+    ) -> BoxFuture<'a, Result<Redrive>> {
+        Box::pin(async move {
+            let options = RedriveOptions {
+                missing,
+                ..RedriveOptions::default()
+            };
+            self.redrive_selection(group, &options).await
+        })
+    }
+
+    /// Like [`redrive_queue`](Self::redrive_queue), for some of the dead letters or at a limited
+    /// rate. The others await a later redrive.
+    ///
+    /// # Errors
+    /// The same as that method's; `NOT_SUPPORTED` below
+    /// [`QUEUE_OPERATIONS_LEVEL`](crate::QUEUE_OPERATIONS_LEVEL).
+    pub fn redrive_selection<'a>(
+        &'a self,
+        group: &'a str,
+        options: &'a RedriveOptions,
+    ) -> BoxFuture<'a, Result<Redrive>> {
+        Box::pin(async move {
+            let config = self.describe_queue_config(group).await?;
+            let topic = config
+                .iter()
+                .find(|entry| entry.key == DEAD_LETTER_TOPIC && !entry.value.is_empty());
+            let Some(topic) = topic else {
+                self.describe_queue(group).await?;
+                return Err(ApiError::new(
+                    Reason::InvalidConfig,
+                    "the queue has no dead-letter topic",
+                )
+                .into());
+            };
+            let (mut total, mut due) = (Redrive::default(), Instant::now());
+            for partition in &self.client.fetch_topic(&topic.value).await?.info.partitions {
+                let mut request = options.request(group, partition.partition);
+                while let size @ 1.. = options.page_size(total.handled()) {
+                    sleep_until(due).await;
+                    request.max_records = size as i32;
+                    let began = Instant::now();
+                    let page = self.redrive_page(options, &request).await?;
+                    if let Some(rate) = options.rate {
+                        let returned = (page.reopened + page.republished) as u32;
+                        due = began + Duration::from_secs(1) * returned / rate.get();
+                    }
+                    request.from_offset = page.next_offset;
+                    request.redrive.get_or_insert_default().end_offset = Some(page.end_offset);
+                    let is_last = !page.stopped.is_empty() || page.next_offset >= page.end_offset;
+                    total.add(page);
+                    if is_last {
+                        break;
+                    }
+                }
+            }
+            Ok(total)
+        })
+    }
+
+    async fn redrive_page(
+        &self,
+        options: &RedriveOptions,
+        request: &v1::RedriveSelectionRequest,
+    ) -> Result<v1::RedriveQueueResponse> {
+        let plain = RedriveOptions {
+            missing: options.missing,
+            ..RedriveOptions::default()
+        };
+        match request.redrive.clone().filter(|_| *options == plain) {
+            // This call works at every feature level that has queues.
+            Some(all) => call!(self, "RedriveQueue", redrive_queue, all).await,
+            None => call!(self, "RedriveSelection", redrive_selection, request.clone()).await,
+        }
+    }
+}
