@@ -53,6 +53,18 @@ def backoff_holds_no_locks(queue: Queue) -> None:
     queue.expect_finished()
 
 
+def clean_close_costs_no_job(queue: Queue) -> None:
+    """A client that closes with records that it has prefetched or not acknowledged neither delays nor drops them."""
+    queue.create({"share.retry.backoff.ms": ONE_HOUR_MS, "share.delivery.count.limit": 1})
+    for _ in range(3):
+        queue.produce(range(10))
+    worker = queue.worker(max_records=10)
+    worker.receive()
+    time.sleep(QUIET_S)
+    worker.close()
+    queue.expect(queue.worker().consume(30), [(offset, 1) for offset in range(30)])
+
+
 def read_dead_letters(queue: Queue, topic: str, count: int) -> list[Message]:
     """Checks that the topic receives exactly `count` records."""
     with closing(Consumer(queue.cluster.client_options | {"group.id": topic, "enable.auto.commit": False})) as consumer:
@@ -159,6 +171,7 @@ def backoff_blocks_one_key(queue: Queue) -> None:
 ALL_CLIENTS = [
     backoff,
     backoff_holds_no_locks,
+    clean_close_costs_no_job,
     dead_letters,
     dead_letters_without_content,
     key_order,

@@ -38,6 +38,7 @@ SHORT = {
     "java-explicit",
     "java-record_limit",
     "extensions-librdkafka-backoff",
+    "extensions-franz-clean_close_costs_no_job",
     "extensions-franz-dead_letters",
     "extensions-java-key_order",
 }
