@@ -161,6 +161,13 @@ async fn generate_activity(cluster: &Cluster) -> Consumer {
     let to = cluster.at(to).channel();
     let items = (0..3).map(|number| item(&topic, number, 0));
     commit(to, "g", None, items.collect()).await.unwrap();
+    cluster.topic("dead", 1, 1).await;
+    let settings = [timberline_client::ConfigChange::set(
+        timberline_client::DEAD_LETTER_TOPIC,
+        "dead",
+    )];
+    let admin = crate::cluster::queues::connect(cluster).await.admin();
+    admin.alter_queue_config("q", &settings).await.unwrap();
     crate::cluster::queues::receive(cluster.at(1), "q", "t").await;
     Consumer::start(cluster, join_hello("g", &["t"]))
 }
