@@ -455,6 +455,7 @@ final class ShareCases {
         side.check("listed before", hasConfigs(side));
         side.configure(name + "=read_committed");
         side.check("set", side.config(name));
+        side.settle("the listing", () -> hasConfigs(side));
         side.check("listed after", hasConfigs(side));
         side.check("a config creates no group", listed(side, ""));
         side.check("delete", side.alterConfig(name, 1, "null"));

@@ -334,7 +334,10 @@ fn a_record_that_compaction_removed_during_its_back_off_can_be_retried() {
             .then_some(())
     });
     queue(&broker, "retry q --all").ok();
-    assert_eq!(queue(&broker, "work q -n 1").ok().out, "2\n");
+    // The leader may still have the removed record in its cache.
+    wait_for("the next record of the key", || {
+        (queue(&broker, "work q -n 1").ok().out == "2\n").then_some(())
+    });
 }
 
 #[test]
