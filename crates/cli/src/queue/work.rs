@@ -29,7 +29,7 @@ use crate::values::{count, parse_duration};
 const REJECT_CODE: i32 = 65;
 /// The interval between checks that the cluster can be reached.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// A worker that is told twice to stop takes no longer than this to return its records.
+/// How long a worker may take to return its records after a second signal.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Run a command for each record, with the value on its standard input.

@@ -43,7 +43,7 @@ pub struct QueueRecord {
     pub lock_duration: Duration,
     /// Whether a release finishes the record.
     pub is_final_attempt: bool,
-    /// Whether the queue drops records that fail for good, because it has no dead-letter topic.
+    /// Whether the queue has no dead-letter topic, and so drops rejected and exhausted records.
     pub drops_failures: bool,
     received_at: Instant,
     doubts: watch::Receiver<()>,

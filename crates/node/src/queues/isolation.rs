@@ -1,8 +1,8 @@
 //! Gives a worker a final attempt and nothing else, on any number of brokers.
 //!
 //! Clients merge the records of all brokers. The broker that has the final attempt therefore reserves
-//! the worker at every broker, which then delivers nothing to it. Once no broker reports records in
-//! its hands, the attempt is isolated, and an interruption is attributed to its record.
+//! the worker at every broker, which then delivers nothing to it. Once no broker reports that it
+//! holds records, the attempt is isolated, and an interruption is attributed to its record.
 //!
 //! Isolation must not hold back other records for long. A busy worker gets a final attempt together
 //! with others, and only a record whose final attempt was interrupted insists on an idle worker.
@@ -26,15 +26,15 @@ use crate::peer::calls;
 
 /// How long other records wait for a worker's final attempts, and how long a final attempt waits for
 /// a Kafka client's other records.
-const PATIENCE: Duration = Duration::from_secs(1);
+const ORDINARY_WAIT: Duration = Duration::from_secs(1);
 /// The first and the longest wait of a suspect record for a busy worker. The wait doubles after each
 /// failure, and the worker then gets other records for several times as long.
 const SUSPECT_WAIT: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
 const REST_FACTOR: u32 = 4;
 /// A broker stops asking for a worker that has not fetched from it for this long.
-const INTEREST: Duration = Duration::from_secs(5);
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// A reservation ends unless it is renewed, because its broker may have failed.
-const RESERVATION: Duration = Duration::from_secs(3);
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(3);
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(250);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A broker that does not respond is assumed to deliver nothing.
@@ -99,8 +99,9 @@ impl State {
     }
 
     fn has_backlog(&self) -> bool {
-        (self.backlog)
-            .is_some_and(|seen| seen.first.elapsed() >= PATIENCE && seen.last.elapsed() < PATIENCE)
+        (self.backlog).is_some_and(|seen| {
+            seen.first.elapsed() >= ORDINARY_WAIT && seen.last.elapsed() < ORDINARY_WAIT
+        })
     }
 
     fn reserve(&mut self, request: &pb::ReserveWorker) -> pb::WorkerReservation {
@@ -109,13 +110,14 @@ impl State {
             self.reserved.take_if(|_| is_renewal);
             return pb::WorkerReservation::default();
         }
-        let is_earlier =
-            |(since_ms, at): (i64, Instant)| since_ms < request.since_ms && at.elapsed() < INTEREST;
+        let is_earlier = |(since_ms, at): (i64, Instant)| {
+            since_ms < request.since_ms && at.elapsed() < CLAIM_TIMEOUT
+        };
         let has_backlog = self.has_backlog();
         let is_refused = !is_renewal
             && (self.is_reserved() || has_backlog || self.interest.is_some_and(is_earlier));
         if !is_refused {
-            self.reserved = Some((request.id, Instant::now() + RESERVATION));
+            self.reserved = Some((request.id, Instant::now() + RESERVATION_TIMEOUT));
         }
         pb::WorkerReservation {
             is_refused,
@@ -139,7 +141,7 @@ impl State {
             (self.has_backlog(), self.rest_until > Some(Instant::now()));
         // The records that have waited get this fetch.
         self.backlog
-            .take_if(|seen| has_backlog || seen.last.elapsed() >= PATIENCE);
+            .take_if(|seen| has_backlog || seen.last.elapsed() >= ORDINARY_WAIT);
         Some(match () {
             () if is_resting || has_backlog && is_concurrent => FinalAttempts::Mix,
             () if has_backlog || self.claim == Claim::Waiting => FinalAttempts::Skip,
@@ -230,7 +232,7 @@ impl Presences {
 
 /// What a claim is for.
 #[derive(Clone, Copy)]
-struct Wish {
+struct Purpose {
     attempt: Attempt,
     is_concurrent: bool,
 }
@@ -262,7 +264,7 @@ impl Presence {
     }
 
     /// Makes the claim notice at once that its attempt has ended.
-    pub(crate) fn poke(&self) {
+    pub(crate) fn wake_claim(&self) {
         self.changed.notify_one();
     }
 
@@ -286,12 +288,12 @@ impl Presence {
         };
         let (presence, waker) = (Arc::clone(self), Arc::clone(waker));
         tokio::spawn(async move {
-            let wish = Wish {
+            let purpose = Purpose {
                 attempt,
                 is_concurrent,
             };
-            if presence.acquire(&request, wish, &waker).await {
-                presence.hold(&request, wish).await;
+            if presence.acquire(&request, purpose, &waker).await {
+                presence.hold(&request, purpose).await;
             }
             presence.release(&request).await;
             let mut state = presence.lock();
@@ -337,11 +339,11 @@ impl Presence {
     }
 
     /// Returns whether the worker is reserved and idle.
-    async fn acquire(&self, request: &pb::ReserveWorker, wish: Wish, waker: &Notify) -> bool {
-        let wait = match wish.attempt {
+    async fn acquire(&self, request: &pb::ReserveWorker, purpose: Purpose, waker: &Notify) -> bool {
+        let wait = match purpose.attempt {
             Attempt::Suspect => self.lock().suspect_wait.max(SUSPECT_WAIT.0),
-            _ if wish.is_concurrent => Duration::ZERO,
-            _ => PATIENCE,
+            _ if purpose.is_concurrent => Duration::ZERO,
+            _ => ORDINARY_WAIT,
         };
         let mut busy_since = None;
         loop {
@@ -365,8 +367,8 @@ impl Presence {
                 if !response.is_refused
                     && busy_since.get_or_insert_with(Instant::now).elapsed() >= wait
                 {
-                    let mut rest = PATIENCE;
-                    if wish.attempt == Attempt::Suspect {
+                    let mut rest = ORDINARY_WAIT;
+                    if purpose.attempt == Attempt::Suspect {
                         (rest, state.suspect_wait) =
                             (wait * REST_FACTOR, (wait * 2).min(SUSPECT_WAIT.1));
                     }
@@ -375,7 +377,7 @@ impl Presence {
                 }
                 if state
                     .interest
-                    .is_none_or(|(_, at)| at.elapsed() >= INTEREST)
+                    .is_none_or(|(_, at)| at.elapsed() >= CLAIM_TIMEOUT)
                 {
                     return false;
                 }
@@ -386,7 +388,7 @@ impl Presence {
     }
 
     /// Keeps the reservation until the attempt ends, or until a concurrent worker needs other records.
-    async fn hold(&self, request: &pb::ReserveWorker, wish: Wish) {
+    async fn hold(&self, request: &pb::ReserveWorker, purpose: Purpose) {
         let (granted, mut renewed, mut has_backlog) = (Instant::now(), Instant::now(), false);
         loop {
             let _ = timeout(POLL_INTERVAL, self.changed.notified()).await;
@@ -396,17 +398,17 @@ impl Presence {
             let mut state = self.lock();
             let is_busy = state.is_busy();
             match state.claim {
-                Claim::Granted if granted.elapsed() < PATIENCE => {}
+                Claim::Granted if granted.elapsed() < ORDINARY_WAIT => {}
                 Claim::Granted => return state.claim = Claim::Waiting,
                 Claim::Delivered(Attempt::Final)
-                    if is_busy && has_backlog && wish.is_concurrent =>
+                    if is_busy && has_backlog && purpose.is_concurrent =>
                 {
                     for ((worker, ..), share) in &state.held {
                         share
                             .upgrade()
                             .inspect(|share| share.end_isolation(*worker));
                     }
-                    return state.rest_until = Some(Instant::now() + PATIENCE);
+                    return state.rest_until = Some(Instant::now() + ORDINARY_WAIT);
                 }
                 Claim::Delivered(_) if is_busy => {}
                 _ => return,

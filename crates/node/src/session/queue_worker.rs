@@ -277,7 +277,7 @@ impl QueueWorker {
         // A state that is not loaded has no lock of this worker.
         let (result, commit) =
             changed.map_err(|error| ApiError::new(Reason::LockLost, error.message))?;
-        self.presence.poke();
+        self.presence.wake_claim();
         match result {
             Ok(()) => Ok(commit),
             Err(cause @ NotHeld::NeverDelivered(_)) => Err(ApiError::invalid(
@@ -357,7 +357,7 @@ impl QueueWorker {
             if self.attached.values().any(|share| share.has_ready(kinds)) {
                 isolation.record_backlog();
             }
-            presence.poke();
+            presence.wake_claim();
             (pass.is_held_back, pass.is_loading) = (true, isolation.is_about_to_change());
             return pass;
         };

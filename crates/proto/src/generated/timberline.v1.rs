@@ -11495,7 +11495,7 @@ pub struct QueueRecord {
     /// A release finishes the record.
     #[prost(bool, tag = "7")]
     pub is_final_attempt: bool,
-    /// The queue has no dead-letter topic, so a record that fails for good is dropped.
+    /// The queue has no dead-letter topic, so a record that is rejected or out of attempts is dropped.
     #[prost(bool, tag = "8")]
     pub drops_failures: bool,
 }

@@ -12,7 +12,7 @@ use super::partition::{SharePartition, Source};
 use super::read::with_log;
 
 /// Local records overtake evicted ones once a read from the store has taken this long.
-const STORE_PATIENCE: Duration = Duration::from_secs(2);
+const SLOW_READ: Duration = Duration::from_secs(2);
 
 pub(super) async fn fill(share: &SharePartition, source: Source) -> Infallible {
     let (mut backoff, index) = (BACKOFF, source as usize);
@@ -49,7 +49,7 @@ pub(super) async fn fill(share: &SharePartition, source: Source) -> Infallible {
             within,
             hides_aborted
         )));
-        let span = match timeout(STORE_PATIENCE, &mut read).await {
+        let span = match timeout(SLOW_READ, &mut read).await {
             Ok(span) => span,
             Err(_) => {
                 postpone_below(local_start);
