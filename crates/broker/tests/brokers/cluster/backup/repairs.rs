@@ -1,5 +1,7 @@
 //! Objects that are lost before, during or after a restore.
 
+use timberline_proto::v1::{self, tier_service_client::TierServiceClient};
+
 use super::*;
 
 const TIERED: [(&str, &str); 2] = [
@@ -109,10 +111,18 @@ async fn a_skip_gives_up_a_lost_object_of_the_source_but_not_an_unmounted_source
     let unmounted = source.dir.path().join("unmounted");
     std::fs::rename(source.store(), &unmounted).unwrap();
     std::fs::create_dir(source.store()).unwrap();
-    let skip = async || target.admin.skip_lost_records("t", 0, 0..16).await;
-    skip().await.unwrap_err();
+    // The client library retries, and its last attempt could still run when the source returns.
+    let request = v1::SkipLostRecordsRequest {
+        topic: Some(by_name("t")),
+        partition: 0,
+        from: 0,
+        to: 16,
+    };
+    let mut service = TierServiceClient::new(target.cluster.at(1).channel());
+    let refusal = service.skip_lost_records(request).await.unwrap_err();
+    assert!(refusal.message().contains("has no objects"), "{refusal}");
     std::fs::rename(&unmounted, source.store()).unwrap();
-    let skipped = until("the skip", async || skip().await.ok()).await;
+    let skipped = target.admin.skip_lost_records("t", 0, 0..16).await.unwrap();
     assert_eq!(
         Vec::from_iter(skipped.into_iter().flatten()),
         [5, 6, 7, 8, 9]
