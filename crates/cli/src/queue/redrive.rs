@@ -161,9 +161,18 @@ pub(super) async fn redrive(args: RedriveArgs) -> Result<(), Failure> {
         }
         text + "\n"
     })?;
+    let advice = match args.republish {
+        true => {
+            "Correct the cause and repeat the command, or give up the missing records with --skip-missing."
+        }
+        false => {
+            "Continue with --republish to append the dead letter's copy to the topic, or with --skip-missing."
+        }
+    };
     match done.stopped.first() {
         None => Ok(()),
-        Some(cause) => Err(Failure::failed(format!("the redrive stopped: {}", printable(cause)))
-            .next("Continue with --republish to append the dead letter's copy to the topic, or with --skip-missing.")),
+        Some(cause) => {
+            Err(Failure::failed(format!("the redrive stopped: {}", printable(cause))).next(advice))
+        }
     }
 }

@@ -76,14 +76,7 @@ pub(super) async fn produce_once(
         ));
     }
     let topic = session.topic(Operation::Write, request.topic.as_ref())?;
-    if node
-        .replicas
-        .compaction_policy(&topic.config.load())
-        .is_some()
-        && request.records.iter().any(|record| record.key.is_none())
-    {
-        return Err(api_errors::without_key());
-    }
+    check_keys(node, &topic, &request.records)?;
     let stamp = stamp(&request)?;
     let mut results = vec![ProduceOnceResult::default(); request.records.len()];
     let mut by_partition: BTreeMap<i32, Vec<(usize, ProduceRecord)>> = BTreeMap::new();
@@ -262,10 +255,7 @@ impl PartitionWriter<'_> {
     /// not fit fail immediately.
     fn send(mut self, records: Vec<(usize, ProduceRecord)>) {
         let config = self.topic.config.load();
-        let options = BatchOptions {
-            limits: batch_limits(&self.node.config, &config),
-            ..BatchOptions::default()
-        };
+        let options = batch_options(self.node, &config);
         let mut builder = BatchBuilder::with_options(options);
         let mut indexes = Vec::new();
         let now_ms = self.node.clock.now_ms();
@@ -296,6 +286,38 @@ impl PartitionWriter<'_> {
             self.submit(builder, indexes);
         }
     }
+}
+
+fn batch_options(node: &Node, config: &TopicConfig) -> BatchOptions {
+    BatchOptions {
+        limits: batch_limits(&node.config, config),
+        ..BatchOptions::default()
+    }
+}
+
+fn check_keys(node: &Node, topic: &TopicHandle, records: &[ProduceRecord]) -> Result<(), ApiError> {
+    let is_compacted = node
+        .replicas
+        .compaction_policy(&topic.config.load())
+        .is_some();
+    match is_compacted && records.iter().any(|record| record.key.is_none()) {
+        true => Err(api_errors::without_key()),
+        false => Ok(()),
+    }
+}
+
+/// Checks that the topic accepts a record's key and size, without writing it.
+pub(super) fn check_record(
+    node: &Node,
+    topic: &TopicHandle,
+    record: &ProduceRecord,
+) -> Result<(), ApiError> {
+    check_keys(node, topic, std::slice::from_ref(record))?;
+    let config = topic.config.load();
+    let (key, value) = (record.key.as_deref(), record.value.as_deref());
+    BatchBuilder::with_options(batch_options(node, &config))
+        .append(0, key, value, &headers(record.headers.clone()))
+        .map_err(|error| limit_error(&error, &config))
 }
 
 fn limit_error(error: &timberline_record::Error, config: &TopicConfig) -> ApiError {

@@ -56,6 +56,33 @@ async fn a_redrive_stops_at_a_missing_original_unless_it_may_republish() {
 }
 
 #[tokio::test]
+async fn a_copy_that_is_too_large_stops_a_redrive_without_repeating_the_others() {
+    let site = Site::start(1, SETTINGS).await;
+    let values = ["small".to_owned(), "x".repeat(200_000)];
+    site.send(values.map(|value| ProducerRecord::value("t", value)))
+        .await;
+    site.reject(&site.worker().await, 2, 2).await;
+    site.trim(2).await;
+    let limit = [ConfigChange::set("max.message.bytes", "100000")];
+    site.admin.alter_config("t", &limit, false).await.unwrap();
+    for republished in [1, 0] {
+        let redrive = site
+            .admin
+            .redrive_queue("q", MissingOriginal::Republish)
+            .await
+            .unwrap();
+        assert_eq!(
+            (redrive.republished, redrive.stopped.len()),
+            (republished, 1)
+        );
+    }
+    let worker = site.worker().await;
+    site.write(&["last"]).await;
+    accept(&worker, "small", 1).await;
+    accept(&worker, "last", 1).await;
+}
+
+#[tokio::test]
 async fn dead_letters_wait_for_their_topic_without_blocking_other_records() {
     let site = Site::start(3, SETTINGS).await;
     site.admin.delete_topic("dead", false).await.unwrap();

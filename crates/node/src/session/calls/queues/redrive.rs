@@ -18,6 +18,7 @@ use uuid::Uuid;
 use super::named;
 use crate::queues::leader::{KEY_BYTES_MAX, Origin};
 use crate::replication::positions::{PositionQuery, fetch_positions};
+use crate::session::calls::produce_once::check_record;
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::{Operation, Session};
 
@@ -104,7 +105,7 @@ fn replacement(
     session: &Session,
     queue: &v1::DescribeQueueResponse,
     (letter, origin, _): &Letter,
-) -> Result<v1::ProduceOnceRequest, &'static str> {
+) -> Result<v1::ProduceOnceRequest, String> {
     let record = Origin::content(letter).ok_or("the dead letter does not have its content")?;
     // Anyone who can write the dead-letter topic can choose these headers.
     let topic = session.node.directory.by_name(&origin.topic);
@@ -115,6 +116,9 @@ fn replacement(
             .any(|known| known.topic_id == id_bytes(topic.id))
     });
     let topic = topic.ok_or("the queue does not read that topic")?;
+    // Otherwise every attempt would fail, after appending the page's other records again.
+    check_record(&session.node, &topic, &record)
+        .map_err(|error| format!("the topic does not accept the copy: {}", error.message))?;
     Ok(v1::ProduceOnceRequest {
         topic: Some(named(&topic.name)),
         partition: topic
@@ -140,6 +144,9 @@ async fn republish(
             Some(known) => known.records.extend(request.records),
             None => merged.push(request),
         }
+    }
+    for request in &merged {
+        session.topic(Operation::Write, request.topic.as_ref())?;
     }
     for request in merged {
         let results = session.call(request).await?.results;
