@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use crate::harness::{run, wait_for};
+use crate::harness::{Broker, run, wait_for};
 use crate::trio::Trio;
 
 fn listen(key: &str, value: &str) -> [(String, String); 1] {
@@ -82,4 +82,21 @@ fn warns_about_a_leader_that_clients_cannot_reach() {
     assert!(described.out.contains(line), "{}", described.out);
     let read = run(trio.command(&["consume", "t", "--timeout=4s"]), b"");
     read.fails(4, &["waiting: ", &address, "UNREACHABLE"]);
+}
+
+#[test]
+fn settings_of_a_feature_that_is_off_are_warnings() {
+    let settings = [
+        ("TIER__ENDPOINT", "http://127.0.0.1:1", "tier.endpoint"),
+        ("BACKUP__INTERVAL", "5m", "[backup]"),
+        ("CANARY__KAFKA", "true", "canary.kafka"),
+    ];
+    let environment =
+        settings.map(|(key, value, _)| (format!("TIMBERLINE_{key}"), value.to_owned()));
+    let broker = Broker::start_in(environment.to_vec(), &[]);
+    wait_for("the warnings", || {
+        let health = broker.run(&["cluster", "health"]).out;
+        let is_named = |(.., key): &(_, _, &str)| health.contains(&format!("{key} has no effect"));
+        settings.iter().all(is_named).then_some(())
+    });
 }
