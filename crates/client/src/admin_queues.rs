@@ -112,7 +112,8 @@ pub struct QueuePartition {
     pub skipped: i64,
     /// Records that an operator has discarded.
     pub discarded: i64,
-    /// The limit that holds back records: `locks`, `unfinished`, `memory` or `key_order`.
+    /// The limit that holds back records: `locks`, `unfinished`, `memory`, `key_order` or
+    /// `leader_change`.
     pub limit: Option<String>,
     /// Why the leader cannot read records or copy dead letters.
     pub problem: Option<String>,

@@ -242,7 +242,9 @@ async fn check_idle(client: &Client, args: &WorkArgs) -> Result<(), Failure> {
     };
     let partitions = queue.partitions.into_iter();
     for at in partitions.filter(|at| args.topics.is_empty() || args.topics.contains(&at.topic)) {
-        if let Some(cause) = at.error.map(|error| error.message).or(at.problem) {
+        let is_paused = at.limit.as_deref() == Some("leader_change") && at.lag != Some(at.locked);
+        let pause = is_paused.then(|| "delivery is paused for a leader change".to_owned());
+        if let Some(cause) = at.error.map(|error| error.message).or(at.problem).or(pause) {
             return Err(Failure::failed(format!(
                 "the queue may have more records in {}/{}: {cause}",
                 at.topic, at.partition

@@ -24,6 +24,7 @@ enum Cause {
     NoLeader,
     DeadLettersBlocked,
     Unreadable,
+    LeaderChange,
     AccessDenied,
     NoWorkers,
     Quota,
@@ -55,6 +56,11 @@ impl Cause {
                 "unreadable",
                 "The leader cannot read the next record.",
                 "Repair the log or the store. To give up a record, use `timberline queue discard`.",
+            ),
+            Cause::LeaderChange => (
+                "leader_change",
+                "Delivery is paused until workers finish the records that cannot move to the next leader.",
+                "Wait for the leader change. shutdown.drain_timeout limits the pause.",
             ),
             Cause::AccessDenied => (
                 "access_denied",
@@ -117,7 +123,9 @@ impl Cause {
             Cause::Quota => "timberline quota list".to_owned(),
             Cause::OpenTransaction => "timberline transaction list".to_owned(),
             Cause::Retrying => command("queue records", group, " --state retrying"),
-            Cause::SlowRecord => command("queue records", group, " --state locked"),
+            Cause::SlowRecord | Cause::LeaderChange => {
+                command("queue records", group, " --state locked")
+            }
             Cause::UnfinishedLimit | Cause::MemoryLimit | Cause::KeyOrder => {
                 command("queue records", group, "")
             }
@@ -156,6 +164,7 @@ fn cause_of(
         _ if !partition.problem.is_empty() => Cause::Unreadable,
         _ if lag > 0 && partition.oldest_ms.is_none() => Cause::Unreadable,
         _ if !is_late(partition.oldest_ms) => return None,
+        "leader_change" => Cause::LeaderChange,
         _ if partition.workers == 0 && is_denied => Cause::AccessDenied,
         _ if partition.workers == 0 && !has_busy_worker => Cause::NoWorkers,
         _ if !activity.throttles.is_empty() => Cause::Quota,
@@ -449,6 +458,10 @@ mod tests {
         assert_eq!(
             causes(|at| at.limit = "memory".into()),
             ["unfinished_limit"]
+        );
+        assert_eq!(
+            causes(|at| at.limit = "leader_change".into()),
+            ["leader_change"]
         );
         assert_eq!(causes(|at| at.limit = "key_order".into()), ["key_order"]);
         assert_eq!(

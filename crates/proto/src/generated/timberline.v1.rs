@@ -11665,8 +11665,8 @@ pub struct QueuePartition {
     /// The workers that fetch from this partition. At least 1 shortly after a `Receive` call.
     #[prost(int32, tag = "10")]
     pub workers: i32,
-    /// The limit that holds back records: `locks`, `unfinished`, `memory` or `key_order`. Otherwise
-    /// empty.
+    /// The limit that holds back records: `locks`, `unfinished`, `memory`, `key_order` or
+    /// `leader_change`. Otherwise empty.
     #[prost(string, tag = "11")]
     pub limit: ::prost::alloc::string::String,
     /// Why the leader cannot read records or copy dead letters. Otherwise empty.

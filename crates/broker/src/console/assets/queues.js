@@ -9,7 +9,13 @@ import { lag } from "./topics.js";
 export const title = () => "Queues";
 export const titleOne = (id) => id;
 
-const LIMITS = { locks: "lock limit", unfinished: "unfinished limit", memory: "memory limit", key_order: "key order" };
+const LIMITS = {
+  locks: "lock limit",
+  unfinished: "unfinished limit",
+  memory: "memory limit",
+  key_order: "key order",
+  leader_change: "leader change",
+};
 
 const cell = (label, ...content) => h("td", { "data-label": label }, content);
 const head = (names) => h("thead", null, h("tr", null, names.map((name) => h("th", { scope: "col" }, name))));

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
+use super::Log;
+
 /// Keys are 64-bit hashes. A collision only reduces parallelism.
 ///
 /// Each key's records are in the order of insertion, so a reopened record follows the others.
@@ -10,6 +12,8 @@ use std::ops::Range;
 pub(super) struct KeyIndex {
     /// Unfinished records below this offset are indexed, unless they have no key.
     pub(super) end: i64,
+    /// Likewise for locked records, which are indexed before the others.
+    pub(super) locks_end: i64,
     keys: BTreeMap<i64, u64>,
     /// The first record of each key.
     first: HashMap<u64, i64>,
@@ -30,6 +34,15 @@ impl KeyIndex {
         {
             self.serial += 1;
             self.blocked.insert((key, self.serial), offset);
+        }
+    }
+
+    /// Adds the loaded records that have a key.
+    pub(super) fn insert_from(&mut self, log: &impl Log, offsets: Range<i64>) {
+        for offset in offsets {
+            if let Some(key) = log.key_hash(offset) {
+                self.insert(offset, key);
+            }
         }
     }
 

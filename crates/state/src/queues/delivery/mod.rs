@@ -84,6 +84,7 @@ pub enum Limit {
     Unfinished,
     Memory,
     KeyOrder,
+    LeaderChange,
 }
 
 impl Limit {
@@ -94,6 +95,7 @@ impl Limit {
             Limit::Unfinished => "unfinished",
             Limit::Memory => "memory",
             Limit::KeyOrder => "key_order",
+            Limit::LeaderChange => "leader_change",
         }
     }
 }
@@ -337,8 +339,32 @@ impl Delivery {
         }
     }
 
+    /// Indexes the records that were locked before the index existed. They must be the first of
+    /// their keys, although a redrive may have reopened an earlier offset.
+    fn index_locked_keys(&mut self, log: &impl Log) -> Option<i64> {
+        let keys = self.keys.as_mut()?;
+        loop {
+            let from = keys.locks_end.max(self.log_start);
+            let Some((range, _)) = self.locks.within(from..ALL.end).next() else {
+                keys.locks_end = ALL.end;
+                return None;
+            };
+            match log.find(range.start) {
+                Found::NotLoaded => return Some(range.start),
+                Found::Gap(end) => keys.locks_end = end,
+                Found::Records(end) => {
+                    keys.locks_end = end.min(range.end);
+                    keys.insert_from(log, range.start..keys.locks_end);
+                }
+            }
+        }
+    }
+
     /// Indexes unfinished records in order. Returns the offset that must be loaded to continue.
     fn index_keys(&mut self, log: &impl Log) -> Option<i64> {
+        if let Some(unloaded) = self.index_locked_keys(log) {
+            return Some(unloaded);
+        }
         loop {
             let keys = self.keys.as_mut()?;
             // Locked and dead records may have left the log.
@@ -355,13 +381,9 @@ impl Delivery {
                 }
                 Found::Records(end) => {
                     keys.end = end.min(range.end);
-                    let mut oldest = Vec::new();
-                    for offset in range.start..keys.end {
-                        if let Some(key) = log.key_hash(offset) {
-                            keys.insert(offset, key);
-                        }
-                        oldest.extend(Some(offset).filter(|offset| !keys.is_blocked(*offset)));
-                    }
+                    let indexed = range.start..keys.end;
+                    keys.insert_from(log, indexed.clone());
+                    let oldest = Vec::from_iter(indexed.filter(|offset| !keys.is_blocked(*offset)));
                     oldest.into_iter().for_each(|offset| self.unblock(offset));
                 }
             }
@@ -419,6 +441,9 @@ impl Delivery {
 
     /// The limit that keeps records from workers, if any.
     pub fn limit(&self) -> Option<Limit> {
+        if self.is_paused {
+            return Some(Limit::LeaderChange);
+        }
         if self.ready.count() > 0 {
             return (self.free_locks() <= 0).then_some(Limit::Locks);
         }

@@ -525,6 +525,36 @@ fn a_stored_lock_works_at_the_next_leader_and_its_expiry_costs_no_attempt() {
 }
 
 #[test]
+fn a_reopened_record_waits_for_a_stored_lock_of_its_key() {
+    let mut queue = Queue::new(2, &[("share.ordering", "key")]);
+    queue.log.keys = 1;
+    queue.fetch(1, 10);
+    queue.end(1, 0..1, Outcome::reject(""));
+    assert_eq!(queue.fetch(1, 10), [(1, 2, 1)]);
+    queue.delivery.reopen(&[(0, Some(0))]).unwrap();
+    queue.delivery.store_locks(queue.now, |_| true);
+    queue.commit();
+    // The coordinator keeps only the last state of each offset.
+    queue.written.drain(..queue.written.len() - 2);
+    queue.change_leader();
+    assert_eq!(queue.fetch(2, 10), []);
+    let accept = [(1..2, Outcome::Accept)];
+    (queue.delivery)
+        .acknowledge(queue.now, Holder::Token(0), &accept)
+        .unwrap();
+    queue.commit();
+    assert_eq!(queue.fetch(2, 10), [(0, 1, 1)]);
+}
+
+#[test]
+fn a_pause_is_reported_as_a_limit() {
+    let mut queue = Queue::new(1, &[]);
+    queue.delivery.is_paused = true;
+    assert_eq!(queue.fetch(1, 1), []);
+    assert_eq!(queue.delivery.limit(), Some(Limit::LeaderChange));
+}
+
+#[test]
 fn later_records_overtake_those_that_cannot_be_read() {
     let mut queue = Queue::new(5_000, &[]);
     queue.delivery.postpone_below(4_000);
