@@ -8,8 +8,12 @@ pub(crate) fn warn(config: &BrokerConfig, warnings: &Warnings) {
     let (tls, access, listen) = (&config.tls, &config.access, &config.listen);
     let is_plain = [tls.grpc, tls.kafka, tls.http] == [TlsUse::Off; 3];
     let has_token_keys = access.token_keys_file.0.is_some();
-    let (tier, lacks_store) = (&config.tier, config.tier.url.is_empty());
-    let has_backup_settings = config.backup.enable && config.backup != Default::default();
+    let (tier, defaults) = (&config.tier, BrokerConfig::default());
+    let lacks_store = tier.url.is_empty();
+    let (canary, console) = (&config.canary, &config.console);
+    let has_console_settings = console.write
+        || console.hosts != defaults.console.hosts
+        || console.streams_max != defaults.console.streams_max;
     for (key, is_unused, reason) in [
         (
             "access.token_keys_file",
@@ -27,28 +31,28 @@ pub(crate) fn warn(config: &BrokerConfig, warnings: &Warnings) {
             "access.token_keys_file is not set",
         ),
         (
-            "tier.endpoint",
-            !tier.endpoint.is_empty() && lacks_store,
+            "[tier]",
+            lacks_store && *tier != defaults.tier,
             "tier.url is not set",
         ),
         (
-            "tier.credentials_file",
-            tier.credentials_file.0.is_some() && lacks_store,
-            "tier.url is not set",
+            "tier.kms_key",
+            !tier.kms_key.is_empty() && !lacks_store && !tier.url.starts_with("s3"),
+            "the store is not S3",
         ),
         (
             "[backup]",
-            has_backup_settings && lacks_store,
+            lacks_store && config.backup.enable && config.backup != defaults.backup,
             "tier.url is not set",
         ),
         (
-            "console.write",
-            config.console.write && !config.console.enabled,
+            "[console]",
+            !console.enabled && has_console_settings,
             "console.enabled is false",
         ),
         (
-            "canary.kafka",
-            config.canary.kafka && !config.canary.enabled,
+            "[canary]",
+            !canary.enabled && *canary != defaults.canary,
             "canary.enabled is false",
         ),
         (

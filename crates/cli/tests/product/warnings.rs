@@ -87,9 +87,9 @@ fn warns_about_a_leader_that_clients_cannot_reach() {
 #[test]
 fn settings_of_a_feature_that_is_off_are_warnings() {
     let settings = [
-        ("TIER__ENDPOINT", "http://127.0.0.1:1", "tier.endpoint"),
+        ("TIER__ENDPOINT", "http://127.0.0.1:1", "[tier]"),
         ("BACKUP__INTERVAL", "5m", "[backup]"),
-        ("CANARY__KAFKA", "true", "canary.kafka"),
+        ("CANARY__INTERVAL", "5s", "[canary]"),
     ];
     let environment =
         settings.map(|(key, value, _)| (format!("TIMBERLINE_{key}"), value.to_owned()));
@@ -98,5 +98,16 @@ fn settings_of_a_feature_that_is_off_are_warnings() {
         let health = broker.run(&["cluster", "health"]).out;
         let is_named = |(.., key): &(_, _, &str)| health.contains(&format!("{key} has no effect"));
         settings.iter().all(is_named).then_some(())
+    });
+}
+
+#[test]
+fn an_encryption_key_that_the_store_ignores_is_a_warning() {
+    let store = tempfile::tempdir().unwrap();
+    let url = format!("tier.url={}", store.path().display());
+    let broker = Broker::start_with(&["--set", &url, "--set", "tier.kms_key=alias/a"]);
+    wait_for("the warning", || {
+        let health = broker.run(&["cluster", "health"]).out;
+        health.contains("tier.kms_key has no effect").then_some(())
     });
 }
