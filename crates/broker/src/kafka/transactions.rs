@@ -41,7 +41,9 @@ pub(super) async fn init(
         epoch: request.producer_epoch,
     });
     let timeout_ms = request.transaction_timeout_ms;
-    let begun = client.session.begin_producer(id, timeout_ms, returning);
+    let begun = client
+        .session
+        .begin_kafka_producer(id, timeout_ms, returning);
     match begun.await {
         Ok(producer) => init_producer_id::Response {
             producer_id: producer.id,

@@ -13,7 +13,7 @@ use timberline_record::BatchHeader;
 use timberline_state::groups::topic::TOPIC as GROUPS;
 use timberline_state::metadata::plan::{TIER_LEVEL, TRANSACTIONS_LEVEL};
 use timberline_state::transactions::api::{
-    Identity, Input, ListFilter, Participant, TransactionResponse, View,
+    Identity, Input, ListFilter, Participant, State, TransactionResponse, View,
 };
 use timberline_state::transactions::record::{identity_to, participants_to};
 use timberline_storage::ProducerView;
@@ -104,6 +104,40 @@ impl Session {
             lowest_id,
         };
         self.request_producer(id, input).await
+    }
+
+    /// [`Session::begin_producer`] for Kafka's protocol, in which operators use the same request to
+    /// abort a transaction. The abort is therefore audited.
+    ///
+    /// # Errors
+    /// See [`Session::begin_producer`].
+    pub async fn begin_kafka_producer(
+        &self,
+        id: &str,
+        timeout_ms: i32,
+        returning: Option<Identity>,
+    ) -> Result<Identity, ApiError> {
+        self.allow(Operation::Write, Resource::TransactionalId(id))?;
+        let aborts = self.is_audited()
+            && returning.is_none()
+            && (self.view_of(id).await).is_ok_and(|view| view.state == State::Open);
+        let change = self.begin_change("AbortTransaction", || {
+            aborts.then(|| super::audit::Change {
+                objects: id.to_owned(),
+                details: "InitProducerId".to_owned(),
+            })
+        });
+        let begun = self.begin_producer(id, timeout_ms, returning).await;
+        if let Some(change) = change {
+            change.finish(match &begun {
+                // The abort has begun, and the client asks again.
+                Err(error) if error.reason == Some(Reason::ConcurrentTransactions) => {
+                    Ok(Vec::new())
+                }
+                begun => begun.as_ref().map(|_| Vec::new()),
+            });
+        }
+        begun
     }
 
     fn fenced_below(&self) -> i64 {
@@ -387,6 +421,10 @@ impl Session {
     /// `UNKNOWN_TRANSACTIONAL_ID`, or see [`Session::begin_producer`].
     pub async fn transaction(&self, id: &str) -> Result<View, ApiError> {
         self.allow(Operation::Describe, Resource::TransactionalId(id))?;
+        self.view_of(id).await
+    }
+
+    async fn view_of(&self, id: &str) -> Result<View, ApiError> {
         let input = |call| Input::Describe {
             call,
             name: id.into(),

@@ -53,6 +53,7 @@ const UNAUDITED_KAFKA: [&str; 23] = [
     "SyncGroup",
     "ConsumerGroupHeartbeat",
     "ConsumerGroupDescribe",
+    // This is audited as AbortTransaction if it ends another producer's transaction.
     "InitProducerId",
     "AddPartitionsToTxn",
     "AddOffsetsToTxn",
@@ -283,6 +284,20 @@ async fn a_consumer_without_a_group_does_not_fill_the_trail() {
         client.call(&commit, 7).await;
     }
     assert_eq!(audited.new_lines().await.len(), 10);
+}
+
+#[tokio::test]
+async fn a_producer_that_aborts_an_open_transaction_is_audited() {
+    let mut audited = Audited::start().await;
+    let mut client = super::transactions::connect(&audited.broker).await;
+    audited.new_lines().await;
+    let producer = client.begin_producer().await;
+    assert_eq!(client.add(producer, 0).await, 0);
+    client.begin_producer().await;
+    assert_eq!(
+        audited.new_lines().await,
+        ["AbortTransaction billing InitProducerId"]
+    );
 }
 
 #[tokio::test]

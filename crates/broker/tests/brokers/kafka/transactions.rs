@@ -27,6 +27,12 @@ pub(super) async fn start() -> (TestBroker, Client) {
 }
 
 pub(super) async fn start_with(broker: TestBroker) -> (TestBroker, Client) {
+    let client = connect(&broker).await;
+    (broker, client)
+}
+
+/// Creates the topic, and waits for the coordinator.
+pub(super) async fn connect(broker: &TestBroker) -> Client {
     broker.topic("t", 2, &[]).await;
     let mut client = Client::connect(broker.broker().kafka_addr().unwrap()).await;
     let find = find_coordinator::Request {
@@ -37,7 +43,7 @@ pub(super) async fn start_with(broker: TestBroker) -> (TestBroker, Client) {
     while client.call(&find, 4).await.coordinators[0].error_code != 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    (broker, client)
+    client
 }
 
 /// A record for partition 0.
