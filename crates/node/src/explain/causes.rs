@@ -66,7 +66,7 @@ fn obstacle(partition: &PartitionEvidence, denials: &[&AccessDenial]) -> Option<
     if partition.lost_from().is_some() {
         return Some(Cause::RecordsLost);
     }
-    (partition.committed > Some(partition.position.end)).then_some(Cause::BeyondEnd)
+    partition.is_beyond_end().then_some(Cause::BeyondEnd)
 }
 
 impl Evidence {
@@ -188,8 +188,12 @@ impl Evidence {
         let mut partitions: Vec<_> = self
             .partitions
             .iter()
-            // Records are lost whether or not a member still waits for them.
-            .filter(|partition| !self.is_unsubscribed(partition) || partition.lost_from().is_some())
+            // A wrong offset loses records whether or not a member waits for them now.
+            .filter(|partition| {
+                !self.is_unsubscribed(partition)
+                    || partition.lost_from().is_some()
+                    || partition.error.is_none() && partition.is_beyond_end()
+            })
             .collect();
         partitions.sort_by_key(|partition| std::cmp::Reverse(partition.position.unread));
         let working = partitions.iter().filter(|partition| {

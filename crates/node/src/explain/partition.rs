@@ -115,6 +115,10 @@ impl PartitionEvidence {
         seen.or(is_needed.then_some("tiered storage fails to provide the records"))
     }
 
+    pub(super) fn is_beyond_end(&self) -> bool {
+        self.committed > Some(self.position.end)
+    }
+
     /// The first offset that was deleted before the group read it.
     pub(super) fn lost_from(&self) -> Option<i64> {
         let (committed, log_start) = (self.committed?, self.position.log_start);

@@ -691,3 +691,14 @@ fn an_unsubscribed_partition_without_a_leader_is_not_healthy() {
     };
     assert_eq!(diagnose(&evidence).status, "unknown");
 }
+
+#[test]
+fn an_unsubscribed_partition_with_an_offset_beyond_its_end_is_a_problem() {
+    let mut evidence = group(1);
+    evidence.partitions[0] = PartitionEvidence {
+        topic: "former".to_owned(),
+        committed: Some(500),
+        ..PartitionEvidence::default()
+    };
+    assert_eq!(diagnose(&evidence).status, "problem");
+}
