@@ -122,7 +122,7 @@ pub(crate) fn parse_from(text: &str) -> Result<From, String> {
 /// Parses a TIME into milliseconds since the Unix epoch.
 pub(crate) fn parse_instant(text: &str) -> Result<i64, String> {
     let time = parse_time(text, SystemTime::now());
-    time.map_err(|error| error.replace("beginning, end, an offset, ", ""))
+    time.map_err(|error| error.replace("beginning, end, an offset, or ", ""))
 }
 
 /// Parses the number of a restore point, or a TIME.
