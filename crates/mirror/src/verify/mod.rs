@@ -56,7 +56,7 @@ struct Run<'a> {
 fn is_out_of_range(error: &Error) -> bool {
     match error {
         Error::Rejected { code, .. } => *code == Some(Code::OffsetOutOfRange),
-        Error::Target(error) => error.reason() == Some(Reason::OffsetOutOfRange),
+        Error::Target(error) => matches!(error, timberline_client::Error::OffsetOutOfRange { .. }),
         _ => false,
     }
 }
@@ -154,6 +154,9 @@ impl Mirror {
                     Err(error) if is_out_of_range(&error) && attempt < ATTEMPTS_MAX => {
                         (attempt, run.result.records) = (attempt + 1, records);
                         target = self.client.admin().describe_topic(name).await?;
+                    }
+                    Err(error) if is_out_of_range(&error) => {
+                        break Err(Error::Unreadable("retention deleted its first records during every attempt; raise the retention in both clusters while you verify".to_owned()));
                     }
                     found => break found,
                 }
@@ -303,5 +306,22 @@ impl Mirror {
                 group_label(group)
             ),
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_that_the_targets_retention_overtook_is_repeated() {
+        let error = timberline_client::Error::OffsetOutOfRange {
+            topic: "t".into(),
+            partition: 0,
+            offset: 0,
+            log_start: 1,
+            high_watermark: 2,
+        };
+        assert!(is_out_of_range(&error.into()));
     }
 }

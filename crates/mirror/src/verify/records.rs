@@ -155,11 +155,14 @@ pub(super) async fn compare_latest(
                 latest.retain(|key, _| *key <= high);
             }
         };
-        while let Some(record) = logs.next_source().await? {
-            add(0, record);
-        }
-        while let Some(record) = logs.next_target().await? {
-            add(1, record);
+        // Both logs are read together, so that retention overtakes neither.
+        loop {
+            let (source, target) = (logs.next_source().await?, logs.next_target().await?);
+            if source.is_none() && target.is_none() {
+                break;
+            }
+            source.into_iter().for_each(|record| add(0, record));
+            target.into_iter().for_each(|record| add(1, record));
         }
         for [source, target] in latest.into_values() {
             differences.compare(source, target, same_offsets);
