@@ -50,6 +50,13 @@ impl Cluster {
         if addresses.is_empty() || !addresses.iter().all(has_port) {
             return Err(Failure::failed("each bootstrap server must be HOST:PORT"));
         }
+        // Java resolves an empty host name to the loopback address.
+        let addresses = Vec::from_iter(addresses.iter().map(
+            |address| match address.starts_with(':') {
+                true => format!("localhost{address}"),
+                false => (*address).to_owned(),
+            },
+        ));
         let deadline = Instant::now() + timeout.max(Duration::from_secs(1));
         let mut failure = Failure::failed("no broker has responded in time");
         loop {

@@ -71,7 +71,7 @@ pub(super) fn translate(
     translation.cleanup_policy();
     translation.legacy_listener();
     let has_zookeeper = translation.remaining.contains_key("zookeeper.connect");
-    let controller = translation.listeners()?;
+    let controller = translation.listeners(is_bitnami)?;
     translation.cluster(controller)?;
     if kafka_defaults && (has_zookeeper || !translation.settings.is_empty()) {
         translation
@@ -297,7 +297,7 @@ impl Translation {
     }
 
     /// Translates the client listeners and returns the controller's.
-    fn listeners(&mut self) -> Result<Option<Listener>, String> {
+    fn listeners(&mut self, is_bitnami: bool) -> Result<Option<Listener>, String> {
         let mut parse = |setting| {
             self.take(setting)
                 .map_or(Ok(Vec::new()), |variable| variable.listeners())
@@ -311,8 +311,13 @@ impl Translation {
             }
         }
         if all.is_empty() {
+            // Confluent's image listens on the advertised ports. Bitnami's keeps Kafka's default.
             all.extend(advertised.iter().map(|listener| Listener {
                 host: String::new(),
+                port: match is_bitnami && advertised.len() == 1 && listener.name == "PLAINTEXT" {
+                    true => 9092,
+                    false => listener.port,
+                },
                 ..listener.clone()
             }));
         }
@@ -483,6 +488,9 @@ impl Translation {
             && self.remaining.iter().any(needs_peers)
         {
             return Err("KAFKA_ZOOKEEPER_CONNECT cannot form a cluster; list the brokers in KAFKA_CONTROLLER_QUORUM_VOTERS".to_owned());
+        }
+        if voters.is_empty() && self.remaining.iter().any(needs_peers) {
+            self.warnings.push("a replication factor exceeds 1, but KAFKA_CONTROLLER_QUORUM_VOTERS is not set; without it or cluster.seeds, this broker forms a cluster of its own".to_owned());
         }
         if voters.len() > 1 {
             let controller = controller

@@ -35,6 +35,10 @@ fn common_variables_give_a_valid_configuration() {
              kafka.advertised_listeners=C://c:30,D://0.0.0.0:4",
         ),
         (
+            "CFG_ADVERTISED_LISTENERS=PLAINTEXT://localhost:29092",
+            "listen.kafka=0.0.0.0:9092 listen.kafka_advertise=localhost:29092",
+        ),
+        (
             "ADVERTISED_LISTENERS=PLAINTEXT://kafka:29092",
             "listen.kafka=0.0.0.0:29092",
         ),
@@ -163,6 +167,7 @@ fn defaults_follow_the_image_and_doubtful_ones_are_reported() {
     assert!(!bitnami.settings.contains_key("listen.kafka_advertise"));
     for (variables, part) in [
         ("NODE_ID=1", "other containers cannot reach"),
+        ("OFFSETS_TOPIC_REPLICATION_FACTOR=3", "a cluster of its own"),
         (
             "CONTROLLER_QUORUM_BOOTSTRAP_SERVERS=a:9093",
             "a cluster of its own",

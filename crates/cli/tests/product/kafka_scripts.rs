@@ -55,6 +55,11 @@ fn topics_are_set_up_as_with_kafkas_scripts() {
     let id = script("kafka-cluster.sh cluster-id", &address).ok().out;
     assert!(id.starts_with("Cluster ID: "), "{id}");
     script("cub kafka-ready 1 20", &address).ok();
+    script(
+        "cub kafka-ready 1 20",
+        address.trim_start_matches("127.0.0.1"),
+    )
+    .ok();
     script("cub kafka-ready 2 2", &address).fails(1, &["1 of 2 brokers"]);
     script("cub kafka-ready 1 1", &free_address()).fails(1, &["no broker"]);
 }
