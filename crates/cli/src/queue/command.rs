@@ -21,9 +21,10 @@ use crate::failure::Failure;
 
 /// The only argument of the supervisor.
 const SUPERVISOR: &str = "--supervise-queue-commands";
-/// A longer key is not passed, because it could exceed the limit on the environment. The same applies
-/// to all headers together.
+/// A longer key or header is not passed, because it could exceed the limit on the environment.
 const VARIABLE_BYTES_MAX: usize = 32 << 10;
+/// The limit for all headers as JSON. Linux allows 128 KiB for one variable.
+const HEADERS_BYTES_MAX: usize = 120 << 10;
 const HEADER_PREFIX: &str = "QUEUE_HEADER_";
 
 fn kill(group: i32) {
@@ -56,16 +57,17 @@ pub(super) struct Runner {
     supervisor: ChildStdin,
 }
 
-/// Kills a command and its descendants when dropped, unless the command has exited.
+/// Kills a command and its descendants when dropped, unless the command has succeeded. After a
+/// failure they could otherwise run beside the next attempt.
 struct Running<'a> {
     runner: &'a Runner,
     group: i32,
-    has_exited: bool,
+    has_succeeded: bool,
 }
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        if !self.has_exited {
+        if !self.has_succeeded {
             kill(self.group);
         }
         let _ = self.runner.tell_supervisor(-self.group);
@@ -86,44 +88,52 @@ fn variables(record: &QueueRecord) -> Vec<(String, OsString)> {
             record.delivery_count.to_string().into(),
         ),
     ];
-    let mut room = VARIABLE_BYTES_MAX;
-    let mut add = |name: String, value: &[u8], room: &mut usize| {
-        if let Some(left) = room
-            .checked_sub(value.len())
-            .filter(|_| !value.contains(&0))
-        {
-            *room = left.saturating_sub(name.len());
+    let mut add = |name: String, value: &[u8]| {
+        if !value.contains(&0) {
             variables.push((name, OsStr::from_bytes(value).to_owned()));
         }
     };
-    if let Some(key) = &record.key {
-        add("QUEUE_KEY".to_owned(), key, &mut { VARIABLE_BYTES_MAX });
+    if let Some(key) = record
+        .key
+        .as_ref()
+        .filter(|key| key.len() <= VARIABLE_BYTES_MAX)
+    {
+        add("QUEUE_KEY".to_owned(), key);
     }
-    let mut listed = Vec::new();
+    let legal = |sign: char| match sign.is_ascii_alphanumeric() {
+        true => sign.to_ascii_uppercase(),
+        false => '_',
+    };
+    let (mut listed, mut room) = (Vec::new(), HEADERS_BYTES_MAX);
     for (name, value) in &record.headers {
-        let legal = |sign: char| {
-            if sign.is_ascii_alphanumeric() {
-                sign.to_ascii_uppercase()
-            } else {
-                '_'
-            }
+        if name
+            .len()
+            .max(value.as_ref().map_or(0, |value| value.len()))
+            > VARIABLE_BYTES_MAX
+        {
+            continue;
+        }
+        let entry = json!({"key": name, "value": value.as_deref().map(String::from_utf8_lossy)})
+            .to_string();
+        let Some(left) = room.checked_sub(entry.len() + 1) else {
+            continue;
         };
-        if let Some(value) = value.as_ref().filter(|_| name.len() < room) {
+        room = left;
+        listed.push(entry);
+        if let Some(value) = value {
             add(
                 HEADER_PREFIX
                     .chars()
                     .chain(name.chars().map(legal))
                     .collect(),
                 value,
-                &mut room,
             );
         }
-        listed.push(json!({"key": name, "value": value.as_deref().map(String::from_utf8_lossy)}));
     }
-    let listed = serde_json::Value::from(listed).to_string();
-    add("QUEUE_HEADERS".to_owned(), listed.as_bytes(), &mut {
-        2 * VARIABLE_BYTES_MAX
-    });
+    add(
+        "QUEUE_HEADERS".to_owned(),
+        format!("[{}]", listed.join(",")).as_bytes(),
+    );
     variables
 }
 
@@ -182,7 +192,7 @@ impl Runner {
         let mut running = Running {
             runner: self,
             group: child.id().map_or(0, |id| id as i32),
-            has_exited: false,
+            has_succeeded: false,
         };
         // The supervisor may have been stopped together with the worker, which finishes its commands.
         let _ = self.tell_supervisor(running.group);
@@ -200,7 +210,7 @@ impl Runner {
             status = child.wait() => status.map_err(failed)?,
             never = feed => never,
         };
-        running.has_exited = true;
+        running.has_succeeded = status.success();
         Ok(status)
     }
 }
