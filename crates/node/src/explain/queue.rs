@@ -247,24 +247,24 @@ fn finding(
     }
 }
 
-/// The record that blocks a key in the partition with the most lag, if that is a finding's cause.
-pub(crate) fn blocking_record<'a>(
+/// The partition with the most lag in which a blocked key may contribute to a finding.
+pub(crate) fn blocked_partition<'a>(
     queue: &'a DescribeQueueResponse,
     finding: &GroupFinding,
-) -> Option<(&'a QueuePartition, i64)> {
-    let is_about_keys = [Cause::KeyOrder, Cause::UnfinishedLimit]
-        .map(|cause| cause.text().0)
-        .contains(&finding.cause.as_str());
-    finding
-        .partitions
-        .iter()
-        .filter(|_| is_about_keys)
-        .find_map(|affected| {
-            let mut partitions = queue.partitions.iter();
-            let partition = partitions
-                .find(|at| at.topic == affected.topic && at.partition == affected.partition)?;
-            Some((partition, partition.blocking_offset?))
-        })
+) -> Option<&'a QueuePartition> {
+    let is = |cause: Cause| finding.cause == cause.text().0;
+    let mut affected = finding.partitions.iter().filter_map(|affected| {
+        let mut partitions = queue.partitions.iter();
+        partitions.find(|at| at.topic == affected.topic && at.partition == affected.partition)
+    });
+    // Without workers, the leader may not have loaded the keys.
+    affected.find(|partition| match is(Cause::NoWorkers) {
+        true => partition.retrying > 0,
+        false => {
+            (is(Cause::KeyOrder) || is(Cause::UnfinishedLimit))
+                && partition.blocking_offset.is_some()
+        }
+    })
 }
 
 /// Names the record that blocks a key, and the command that frees the key. `record` is absent if the
@@ -310,7 +310,13 @@ pub(crate) fn add_blocking_record(
         "Offset {offset} of {topic}/{number} blocks {key}.{state}"
     ));
     if let Some((subcommand, flag, advice)) = remedy {
-        finding.advice = advice.to_owned();
+        finding.advice = match finding.cause == Cause::NoWorkers.text().0 {
+            true => format!(
+                "{} The key stays blocked until that record finishes. {advice}",
+                finding.advice
+            ),
+            false => advice.to_owned(),
+        };
         finding.command = command(subcommand, group, &format!("{position}{flag}"));
     }
 }

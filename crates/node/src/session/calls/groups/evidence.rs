@@ -11,7 +11,7 @@ use timberline_proto::internal::{
 };
 use timberline_proto::v1::{
     DescribeQueueRequest, ExplainGroupRequest, ExplainGroupResponse, ListQueueRecordsRequest,
-    ListQueuesRequest, ListTransactionsRequest, QueuePartition, UnfinishedRecord,
+    ListQueuesRequest, ListTransactionsRequest, QueuePartition, QueueRecordState, UnfinishedRecord,
 };
 use timberline_state::access::{AccessRequest, AclResource};
 use timberline_state::groups::core::api::{Description, GroupPhase};
@@ -83,8 +83,19 @@ pub(super) async fn explain_queue(
         explanation.summary += " Only the topics that you may describe were examined.";
     }
     for finding in &mut explanation.findings {
-        if let Some((partition, offset)) = explain::blocking_record(&queue, finding) {
-            let record = unfinished_record(session, &queue.group_id, partition, offset).await;
+        let Some(partition) = explain::blocked_partition(&queue, finding) else {
+            continue;
+        };
+        let first =
+            |offset, state| unfinished_record(session, &queue.group_id, partition, offset, state);
+        let blocking = match partition.blocking_offset {
+            None => first(0, QueueRecordState::Blocked)
+                .await
+                .and_then(|record| record.blocked_by),
+            known => known,
+        };
+        if let Some(offset) = blocking {
+            let record = first(offset, QueueRecordState::Unspecified).await;
             explain::add_blocking_record(finding, &queue.group_id, (partition, offset), record);
         }
     }
@@ -99,6 +110,7 @@ async fn unfinished_record(
     group: &str,
     partition: &QueuePartition,
     offset: i64,
+    state: QueueRecordState,
 ) -> Option<UnfinishedRecord> {
     let request = ListQueueRecordsRequest {
         group_id: group.to_owned(),
@@ -106,6 +118,7 @@ async fn unfinished_record(
         partition: partition.partition,
         from_offset: offset,
         max_records: 1,
+        state: state.into(),
         ..ListQueueRecordsRequest::default()
     };
     // A denial would be recorded, and taken for that of a worker.
