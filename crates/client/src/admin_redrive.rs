@@ -43,6 +43,8 @@ pub struct Redrive {
     pub republished: i64,
     /// Dead letters that were skipped because their originals are missing.
     pub skipped: i64,
+    /// The dead letters that a selection by key has left out because their key was not copied.
+    pub unknown_keys: i64,
     /// For each partition of the dead-letter topic in which the redrive stopped, the reason.
     pub stopped: Vec<String>,
     /// In a dry run, the number of dead letters that match.
@@ -142,6 +144,7 @@ impl Redrive {
         self.reopened += page.reopened;
         self.republished += page.republished;
         self.skipped += page.skipped;
+        self.unknown_keys += page.unknown_keys;
         self.matched += page.selected.len() as i64;
         self.stopped
             .extend(Some(page.stopped).filter(|cause| !cause.is_empty()));

@@ -9,8 +9,8 @@ use clap_complete::ArgValueCandidates;
 use serde_json::json;
 use timberline_client::{DeadLetter, MissingOriginal, Redrive, RedriveOptions};
 
-use super::failure;
 use super::records::key_text;
+use super::{failure, warn};
 use crate::complete::{queues, topics};
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
@@ -140,6 +140,12 @@ pub(super) async fn redrive(args: RedriveArgs) -> Result<(), Failure> {
         .redrive_selection(&args.queue, &options)
         .await
         .map_err(failure)?;
+    if done.unknown_keys > 0 {
+        warn(&format!(
+            "--key left out {} without a copy of the key; select those with --offset, --since or --reason",
+            count(done.unknown_keys, "dead letter")
+        ));
+    }
     if args.dry_run {
         return print_selection(&args, &done);
     }

@@ -7,7 +7,7 @@ use clap_complete::ArgValueCandidates;
 use serde_json::{Value, json};
 use timberline_client::{
     Admin, ApiError, ConfigChange, ConfigEntry, ConfigSource, DEAD_LETTER_TOPIC, Error, NewTopic,
-    Reason, ResetTarget,
+    QueueSummary, Reason, ResetTarget,
 };
 
 use super::{failure, warn};
@@ -154,18 +154,31 @@ async fn warn_of_failures(admin: &Admin, queue: &str, entries: &[ConfigEntry]) {
             "queue {queue} drops records that are rejected or run out of attempts; keep them with --dead-letters TOPIC"
         ));
     }
-    let listed = admin
-        .list_queues()
-        .await
-        .into_iter()
-        .flat_map(|listed| listed.queues);
-    let mut loops =
-        listed.filter(|summary| summary.group == queue && !summary.dead_letter_loop.is_empty());
-    if let Some(summary) = loops.next() {
-        let names = summary.dead_letter_loop.join(" -> ");
+    summary_of(admin, queue).await.inspect(warn_of_loop);
+}
+
+async fn summary_of(admin: &Admin, queue: &str) -> Option<QueueSummary> {
+    let mut queues = admin.list_queues().await.ok()?.queues.into_iter();
+    queues.find(|summary| summary.group == queue)
+}
+
+fn warn_of_loop(queue: &QueueSummary) {
+    if !queue.dead_letter_loop.is_empty() {
+        let (names, queue) = (queue.dead_letter_loop.join(" -> "), &queue.group);
         warn(&format!(
             "dead letters return to their queue ({names} -> {queue}), so a record that always fails circulates forever"
         ));
+    }
+}
+
+/// Warns of a dead-letter loop as soon as a worker has given the new queue its topics.
+pub(super) async fn warn_of_loop_once_created(admin: Admin, queue: String) {
+    let deadline = Instant::now() + LEADER_WAIT;
+    while Instant::now() < deadline {
+        match summary_of(&admin, &queue).await {
+            Some(summary) if !summary.topics.is_empty() => return warn_of_loop(&summary),
+            _ => tokio::time::sleep(RETRY_INTERVAL).await,
+        }
     }
 }
 
@@ -339,6 +352,7 @@ pub(super) async fn configure(args: ConfigureArgs) -> Result<(), Failure> {
             "{key:?} is not a setting of queues"
         )));
     }
+    let described = admin.describe_queue(queue).await;
     let created = args.settings.apply(&admin, queue, &args.unset).await?;
     let entries = admin.describe_queue_config(queue).await?;
     let target = |entries: &[ConfigEntry]| {
@@ -349,11 +363,18 @@ pub(super) async fn configure(args: ConfigureArgs) -> Result<(), Failure> {
     };
     if target(&before) != target(&entries) {
         warn_of_failures(&admin, queue, &entries).await;
+        let awaiting = described
+            .as_ref()
+            .ok()
+            .and_then(|queue| queue.awaiting_redrive);
+        if let Some(former) = target(&before).filter(|_| awaiting > Some(0)) {
+            warn(&format!(
+                "dead letters in {0} have not been redriven, and a redrive no longer finds them; to return them, set --dead-letters {0} again",
+                former.value
+            ));
+        }
     }
-    let is_missing = admin
-        .describe_queue(queue)
-        .await
-        .is_err_and(|error| error.reason() == Some(Reason::UnknownGroup));
+    let is_missing = described.is_err_and(|error| error.reason() == Some(Reason::UnknownGroup));
     let is_wide = args.common.output.is_wide();
     print(args.common.output, &settings_value(&entries), || {
         let row = |entry: &ConfigEntry| {

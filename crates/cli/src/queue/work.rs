@@ -39,7 +39,8 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// The command's environment has QUEUE_TOPIC, QUEUE_PARTITION, QUEUE_OFFSET, QUEUE_ATTEMPT and
 /// QUEUE_KEY. QUEUE_HEADERS has the headers as JSON, and each is also in a variable such as
-/// QUEUE_HEADER_CONTENT_TYPE. A key or header with a zero byte, or beyond 32 KiB, is omitted.
+/// QUEUE_HEADER_CONTENT_TYPE. A key or header with a zero byte gets no variable. One beyond 32 KiB
+/// is omitted, and so are headers that would take the JSON beyond 120 KiB.
 ///
 /// The lock is renewed while the command runs. The command is killed if the lock is lost or the
 /// worker dies. Ctrl-C waits for running commands; a second one kills them.
@@ -348,10 +349,11 @@ pub(super) async fn work(args: WorkArgs) -> Result<(), Failure> {
         && let Err(error) = admin.describe_queue(&args.queue).await
         && error.reason() == Some(Reason::UnknownGroup)
     {
+        let queue = args.queue.clone();
         warn(&format!(
-            "creating queue {}, which does not exist",
-            args.queue
+            "creating queue {queue}, which does not exist; it drops failed records unless `queue configure` has given it --dead-letters"
         ));
+        tokio::spawn(super::settings::warn_of_loop_once_created(admin, queue));
     }
     let queue = client
         .queue_consumer(QueueOptions::new(&args.queue, "").topics(topics))

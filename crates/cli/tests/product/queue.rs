@@ -227,6 +227,12 @@ fn explain_names_the_record_that_blocks_a_key_and_its_command_frees_it() {
     assert_eq!(fields(&records[0]), json!(["k", "retrying", 1, null]));
     assert_eq!(fields(&records[2]), json!(["k", "blocked", 0, 0]));
     assert!(records[0]["next_attempt_in_ms"].as_u64() > Some(3_000_000));
+    wait_for("the diagnosis without a worker", || {
+        let explained = broker
+            .run(&["group", "explain", "q", "--max-delay", "1ms"])
+            .out;
+        (explained.contains("no worker") && explained.contains("queue retry")).then_some(())
+    });
     let worker = spawn(broker.command(["queue", "work", "q", "-n", "2"]));
     let finding = wait_for("the diagnosis", || {
         let explained = broker.run(&["group", "explain", "q", "--max-delay", "1ms", "-o", "json"]);
@@ -341,12 +347,20 @@ fn a_record_that_compaction_removed_during_its_back_off_can_be_retried() {
 }
 
 #[test]
-fn a_command_gets_the_headers() {
+fn a_command_gets_the_headers_that_fit() {
+    let large = format!("large={}", "a".repeat(70_000));
     let broker = Broker::start();
     queue(&broker, "create q --dead-letters dead").ok();
     broker
         .run_with(
-            &["produce", "q", "--header", "content-type=$(a) b"],
+            &[
+                "produce",
+                "q",
+                "--header",
+                &large,
+                "--header",
+                "content-type=$(a) b",
+            ],
             "job\n",
         )
         .ok();
@@ -379,6 +393,34 @@ fn a_command_ends_with_its_lock_and_with_its_worker() {
     let worker = start("second");
     signal(worker.id(), Signal::KILL);
     assert_eq!(finish(worker).out, "");
+}
+
+#[test]
+fn the_children_of_a_failed_command_end_with_it() {
+    let broker = Broker::start();
+    queue(&broker, "create q --dead-letters dead").ok();
+    broker.run_with(&["produce", "q"], "a\n").ok();
+    let job = "(sleep 5; echo late) & exit 1";
+    let worked = broker.run(&["queue", "work", "q", "-q", "-n", "1", "--", "sh", "-c", job]);
+    assert_eq!(worked.ok().out, "");
+}
+
+#[test]
+fn dead_letters_that_a_redrive_cannot_find_are_reported() {
+    let broker = Broker::start();
+    let create =
+        "create q --dead-letters dead --set errors.deadletterqueue.copy.record.enable=false";
+    queue(&broker, create).ok();
+    broker
+        .run_with(&["produce", "q", "--key-separator", ":"], "k:1\n")
+        .ok();
+    queue(&broker, "discard q --offset 0 --dead-letter").ok();
+    wait_for("the copy", || {
+        (describe(&broker, "q")["awaiting_redrive"] == 1).then_some(())
+    });
+    queue(&broker, "redrive q --key k").fails(0, &["left out 1 dead letter"]);
+    queue(&broker, "configure q --dead-letters other")
+        .fails(0, &["in dead have not been redriven"]);
 }
 
 #[test]

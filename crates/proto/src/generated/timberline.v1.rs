@@ -11801,6 +11801,9 @@ pub struct RedriveQueueResponse {
     /// If the request only validates, the dead letters that it would handle.
     #[prost(message, repeated, tag = "7")]
     pub selected: ::prost::alloc::vec::Vec<DeadLetterSummary>,
+    /// The dead letters that a selection by key has left out because their key was not copied.
+    #[prost(int64, tag = "8")]
+    pub unknown_keys: i64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RedriveSelectionRequest {

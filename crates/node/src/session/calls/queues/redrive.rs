@@ -157,9 +157,14 @@ async fn republish(
     Ok(())
 }
 
-fn matches(selection: &RedriveSelectionRequest, (record, origin, offset): &Letter) -> bool {
-    (selection.key.as_ref()).is_none_or(|key| record.key.as_ref() == Some(key))
-        && Origin::reason(record).contains(&selection.reason)
+fn matches(selection: &RedriveSelectionRequest, letter: &Letter) -> bool {
+    (selection.key.as_ref()).is_none_or(|key| letter.0.key.as_ref() == Some(key))
+        && matches_origin(selection, letter)
+}
+
+/// Checks the conditions that do not depend on a dead letter's content.
+fn matches_origin(selection: &RedriveSelectionRequest, (record, origin, offset): &Letter) -> bool {
+    Origin::reason(record).contains(&selection.reason)
         && selection
             .since_ms
             .is_none_or(|since| record.timestamp_ms >= since)
@@ -268,6 +273,12 @@ async fn read_page(
     if let Some((first_excess, ..)) = limit.and_then(|limit| selected.get(limit)) {
         page.response.next_offset = first_excess.offset;
     }
+    let has_unknown_key = |letter: &&Letter| {
+        letter.0.offset < page.response.next_offset
+            && matches_origin(selection, letter)
+            && Origin::content(&letter.0).is_none()
+    };
+    page.response.unknown_keys = kept.iter().filter(has_unknown_key).count() as i64;
     (page.selected, page.kept) = (
         selected,
         kept.iter().map(|(record, ..)| record.offset).collect(),
