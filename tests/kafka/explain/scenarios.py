@@ -77,6 +77,14 @@ def crash_loop(case: Case) -> None:
     case.expect("crash_loop", f"offset 17 of {case.name}/1")
 
 
+def crash_on_aborted(case: Case) -> None:
+    """A read_uncommitted consumer receives aborted records, so a later record is not to blame."""
+    begin(case).abort_transaction()
+    case.produce(30)
+    case.start(crashes=True, committed=False)
+    case.expect("crash_loop", f"offset 0 of {case.name}/0")
+
+
 def crash_before_commit(case: Case) -> None:
     case.produce(30)
     case.repeat(lambda: case.member(crashes=True), 3)
@@ -244,7 +252,8 @@ IMPOSSIBLE = {
     rejected_join: ("grpc",),
 }
 CONCURRENT = [stalled_member, healthy, idle, open_transaction, crash_loop, quota, rebalances, denied_topic, denied_group, hot_partition,
-              slow_consumers, records_lost, crash_before_commit, unassigned, offset_beyond_end, duplicate_instance, poll_timeout, rejected_join, unreadable]
+              slow_consumers, records_lost, crash_before_commit, unassigned, offset_beyond_end, duplicate_instance, poll_timeout, rejected_join, unreadable,
+              crash_on_aborted]
 # Many JVMs at once would starve the brokers.
 with ThreadPoolExecutor(5 if "franz" in CLIENTS else 12) as pool:
     running = [pool.submit(run, scenario, client) for scenario in CONCURRENT for client in CLIENTS]

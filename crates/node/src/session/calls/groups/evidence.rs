@@ -389,14 +389,15 @@ async fn add_positions(
             .remove(&(partition.topic.clone(), partition.number))
             .unwrap_or_default();
         // A member without a committed offset may have chosen to start at the end.
-        let current = evidence.current_fetches(partition).into_iter();
-        let start = current.map(|fetch| fetch.start_offset).max();
+        let current = evidence.current_fetches(partition);
+        let start = current.iter().map(|fetch| fetch.start_offset).max();
         PositionQuery {
             topic: convert::uuid(tp.topic),
             partition: partition.number,
             age_of: Some(partition.committed.or(start).unwrap_or(0)),
             time_ms: None,
-            counts_aborted: false,
+            // A read_uncommitted consumer receives aborted records, and may fail on one.
+            counts_aborted: current.iter().any(|fetch| !fetch.read_committed),
         }
     });
     let queries: Vec<_> = queries.collect();
