@@ -17,12 +17,16 @@ const REWIND_WINDOW: Duration = Duration::from_secs(300);
 
 pub(super) type Partitions<'a> = &'a [&'a PartitionEvidence];
 
-/// Quotes a name for a POSIX shell.
+/// Quotes a name for a POSIX shell. Unprintable characters are escaped, because output replaces them.
 pub(super) fn quote(name: &str) -> String {
     let is_plain = |char: char| char.is_ascii_alphanumeric() || "._-:/@".contains(char);
-    match !name.is_empty() && name.chars().all(is_plain) {
-        true => name.to_owned(),
-        false => format!("'{}'", name.replace('\'', r"'\''")),
+    let is_unprintable = |char: char| !char.is_ascii_graphic() && char.escape_debug().len() > 1;
+    if !name.is_empty() && name.chars().all(is_plain) {
+        name.to_owned()
+    } else if name.contains(is_unprintable) {
+        format!("$'{}'", name.as_bytes().escape_ascii())
+    } else {
+        format!("'{}'", name.replace('\'', r"'\''"))
     }
 }
 

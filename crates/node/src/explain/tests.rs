@@ -510,6 +510,7 @@ fn the_time_to_catch_up_follows_from_both_rates() {
 
 #[test]
 fn names_stay_arguments_in_suggested_commands() {
+    assert_eq!(findings::quote("a'\n\u{202e}"), r"$'a\'\n\xe2\x80\xae'");
     assert_eq!(findings::quote("a'; $(b)"), r"'a'\''; $(b)'");
     assert_eq!(
         findings::command("group lag", "--yes", " --watch"),
