@@ -10,7 +10,7 @@ import time
 from typing import Any
 
 from cluster import make_topic
-from confluent_kafka import AcknowledgeType, Producer, ShareConsumer
+from confluent_kafka import AcknowledgeType, Producer, ShareConsumer, TopicPartition
 from confluent_kafka.admin import (
     AdminClient,
     AlterConfigOpType,
@@ -140,6 +140,12 @@ def main(binary: str, source: str, target: str) -> None:
         expect("the group continues at its start offsets in Timberline", accept(consumer, remaining), remaining)
     mirror("--until-end")
     expect("the mirror does not rewind a group that has migrated", start_offsets(), end)
+
+    admin = AdminClient({"bootstrap.servers": source})
+    for deleted in admin.delete_records([TopicPartition(TOPIC, number, offset) for number, offset in enumerate(end)]).values():
+        deleted.result()
+    run("topic", "trim", TOPIC, "--all", "--yes")
+    expect("--verify accepts a start offset that the log has passed", mirror("--verify")["differences"], [])
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ mod readers;
 mod records;
 mod retention;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use timberline_client::{Reason, TopicDescription};
@@ -285,14 +285,23 @@ impl Mirror {
         }
         run.result.groups += 1;
         let target = self.target_offsets(listed).await?;
+        // Unlike a committed offset, a queue's start offset cannot be below the start of the log.
+        let mut log_starts = HashMap::new();
+        let topics = BTreeSet::from_iter(target.keys().map(|(topic, _)| topic.as_str()));
+        for topic in topics.into_iter().filter(|_| listed.is_share_group) {
+            for state in self.client.admin().describe_topic(topic).await?.partitions {
+                log_starts.insert((topic, state.partition), state.log_start_offset);
+            }
+        }
         let mut differences = source.iter().filter_map(|committed| {
             let (topic, number) = (&committed.topic, committed.partition);
             let mapping = run.renumbered.get(&(Arc::clone(topic), number));
             let expected = mapping.map_or(committed.offset, |positions| {
                 positions.target_offset_of(committed.offset)
             });
+            let floor = log_starts.get(&(&**topic, number)).copied().unwrap_or(0);
             match target.get(&(topic.to_string(), number)) {
-                Some(&offset) if offset == expected => None,
+                Some(&offset) if offset.max(floor) == expected.max(floor) => None,
                 Some(offset) => Some(format!(
                     "is at offset {offset} of {topic}/{number} in the target instead of {expected}"
                 )),
