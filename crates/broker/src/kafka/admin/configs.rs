@@ -40,6 +40,7 @@ const REPLICAS: usize = 3;
 const BOOLEAN: i8 = 1;
 const TEXT: i8 = 2;
 const INTEGER: i8 = 3;
+const DOUBLE: i8 = 6;
 const LIST: i8 = 7;
 
 /// Kafka's number for a configuration source.
@@ -58,7 +59,9 @@ pub(super) fn default_replicas(client: &Client) -> usize {
 
 fn kind(key: &str) -> i8 {
     match key {
-        "cleanup.policy"
+        "advertised.listeners"
+        | "log.dirs"
+        | "cleanup.policy"
         | "follower.replication.throttled.replicas"
         | "leader.replication.throttled.replicas"
         | "share.retry.backoff.ms" => LIST,
@@ -67,9 +70,23 @@ fn kind(key: &str) -> i8 {
         }
         key if key.starts_with("consumer.") => INTEGER,
         "share.delivery.count.limit" => INTEGER,
-        "share.renew.acknowledge.enable" | "errors.deadletterqueue.copy.record.enable" => BOOLEAN,
-        "max.message.bytes" | "min.insync.replicas" | "segment.bytes" => INTEGER,
-        key if key.starts_with("remote.") => BOOLEAN,
+        "broker.id"
+        | "default.replication.factor"
+        | "index.interval.bytes"
+        | "log.segment.bytes"
+        | "max.message.bytes"
+        | "message.max.bytes"
+        | "min.insync.replicas"
+        | "node.id"
+        | "num.partitions"
+        | "offsets.retention.minutes"
+        | "segment.bytes"
+        | "segment.index.bytes" => INTEGER,
+        "flush.messages" => LONG,
+        "min.cleanable.dirty.ratio" => DOUBLE,
+        "preallocate" => BOOLEAN,
+        key if key.starts_with("remote.") || key.ends_with(".enable") => BOOLEAN,
+        key if key.starts_with("compression.") && key.ends_with(".level") => INTEGER,
         key if key.ends_with(".ms") || key.ends_with(".bytes") => LONG,
         _ => TEXT,
     }
@@ -269,7 +286,7 @@ fn broker_config(
                 value: Some(value),
                 read_only: true,
                 config_source: source(ConfigSource::Broker),
-                config_type: TEXT,
+                config_type: kind(name),
                 ..describe_configs::DescribeConfigsResourceResult::default()
             }
         });
@@ -389,14 +406,18 @@ pub(in crate::kafka) async fn list(
     Ok(response)
 }
 
-/// Reads a value as Kafka does: without spaces around it or its items, and with any negative
+/// Reads a value as Kafka does: without spaces around it or its items, without repeated items, and with any negative
 /// `retention.bytes` as unlimited.
 pub(super) fn normalized(key: &str, value: &str) -> String {
     match key {
         "retention.bytes" if value.trim().parse().is_ok_and(|bytes: i64| bytes < 0) => {
             "-1".to_owned()
         }
-        "cleanup.policy" => Vec::from_iter(value.split(',').map(str::trim)).join(","),
+        "cleanup.policy" => {
+            let mut seen = BTreeSet::new();
+            let items = value.split(',').map(str::trim);
+            Vec::from_iter(items.filter(|item| seen.insert(*item))).join(",")
+        }
         _ => value.trim().to_owned(),
     }
 }
@@ -563,4 +584,28 @@ pub(in crate::kafka) async fn alter_incrementally(
             });
     }
     Ok(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The expected results are those of Kafka 4.3.1.
+    #[test]
+    fn types_and_lists_are_as_in_kafka() {
+        for (key, expected) in [
+            ("min.cleanable.dirty.ratio", DOUBLE),
+            ("unclean.leader.election.enable", BOOLEAN),
+            ("compression.zstd.level", INTEGER),
+            ("segment.index.bytes", INTEGER),
+            ("num.partitions", INTEGER),
+            ("log.retention.bytes", LONG),
+        ] {
+            assert_eq!(kind(key), expected, "{key}");
+        }
+        assert_eq!(
+            normalized("cleanup.policy", "delete, compact,delete"),
+            "delete,compact"
+        );
+    }
 }

@@ -55,11 +55,7 @@ pub(in crate::kafka) async fn list(
         response.error_code = Code::InvalidRegularExpression.number();
         return Ok(response);
     };
-    let listed = match request.duration_filter < 0 {
-        true => ListedTransactions::All,
-        false => ListedTransactions::Busy,
-    };
-    let all = match client.session.transactions(listed).await {
+    let all = match client.session.transactions(ListedTransactions::All).await {
         Ok(all) => all,
         Err(cause) => {
             response.error_code = error::list_code(&cause);
@@ -73,9 +69,8 @@ pub(in crate::kafka) async fn list(
     response.unknown_state_filters = unknown.cloned().collect();
     let now = now_ms();
     let is_wanted = |entry: &TransactionView| {
-        let is_long = || {
-            entry.state != TransactionState::Empty && now - entry.since_ms > request.duration_filter
-        };
+        // As in Kafka, the filter also passes completed transactions, and IDs that have had none.
+        let is_long = || state(entry) == "Empty" || now - entry.since_ms > request.duration_filter;
         (states.is_empty() || states.iter().any(|wanted| wanted == state(entry)))
             && (producers.is_empty() || producers.contains(&entry.producer.id))
             && (request.duration_filter < 0 || is_long())

@@ -210,7 +210,13 @@ async fn readers_of_committed_records_see_a_transaction_when_it_has_ended() {
         duration_filter: 0,
         ..list_transactions::Request::default()
     };
-    assert_eq!(kafka.call(&long, 1).await.transaction_states.len(), 0);
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    assert_eq!(kafka.call(&long, 1).await.transaction_states.len(), 1);
+    let longer = list_transactions::Request {
+        duration_filter: 3_600_000,
+        ..long
+    };
+    assert_eq!(kafka.call(&longer, 1).await.transaction_states.len(), 0);
 
     // The next transaction is aborted, and fetch responses identify the records to skip.
     assert_eq!(kafka.add(producer, 0).await, 0);
