@@ -49,7 +49,7 @@ impl Acknowledger {
         let mut by_broker = HashMap::<_, Vec<Pending>>::new();
         for pending in batch {
             by_broker
-                .entry(Arc::clone(&pending.address))
+                .entry(self.shared.route(&pending.address))
                 .or_default()
                 .push(pending);
         }
@@ -78,7 +78,7 @@ fn is_done(acknowledgement: &v1::Acknowledgement, error: &Error) -> bool {
     }
 }
 
-/// Tries the broker that delivered the records, and then any broker.
+/// Tries the given broker, and then any broker.
 async fn send(shared: Arc<Shared>, address: Arc<str>, mut batch: Vec<Pending>) {
     let (client, options) = (&shared.client, shared.client.options());
     let deadline = Instant::now() + options.request_timeout;

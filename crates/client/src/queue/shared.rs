@@ -1,6 +1,6 @@
 //! The state that a worker's tasks share with the application.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,6 +45,8 @@ pub(super) struct Shared {
     pub(super) doubts: watch::Sender<()>,
     /// Bounded by the credit that the streams have granted.
     buffer: Mutex<VecDeque<Received>>,
+    /// The brokers to which a stream is open.
+    connected: Mutex<BTreeSet<Arc<str>>>,
     failure: Mutex<Option<Error>>,
     /// Notified when a record or a failure arrives.
     arrived: Notify,
@@ -73,6 +75,15 @@ impl Drop for Waiter<'_> {
     }
 }
 
+/// Counts a broker as connected until it is dropped.
+pub(super) struct Connected<'a>(&'a Shared, &'a str);
+
+impl Drop for Connected<'_> {
+    fn drop(&mut self) {
+        self.0.connected.lock().remove(self.1);
+    }
+}
+
 pub(super) fn acknowledgement(receipt: &Bytes, kind: AcknowledgeType) -> v1::Acknowledgement {
     v1::Acknowledgement {
         receipt: receipt.clone(),
@@ -93,6 +104,7 @@ impl Shared {
             id: uuid::Uuid::new_v4().to_string(),
             doubts: watch::Sender::new(()),
             buffer: Mutex::default(),
+            connected: Mutex::default(),
             failure: Mutex::default(),
             arrived: Notify::new(),
             waiting: watch::Sender::new(0),
@@ -160,6 +172,19 @@ impl Shared {
         }));
         drop(buffer);
         self.arrived.notify_waiters();
+    }
+
+    pub(super) fn connected<'a>(&'a self, address: &'a Arc<str>) -> Connected<'a> {
+        self.connected.lock().insert(Arc::clone(address));
+        Connected(self, address)
+    }
+
+    /// Where to acknowledge a record. The broker that delivered it may have stopped, and waiting for
+    /// its host could take longer than the lock lasts. Any other forwards the call.
+    pub(super) fn route(&self, delivered_by: &Arc<str>) -> Arc<str> {
+        let connected = self.connected.lock();
+        let found = connected.get(delivered_by).or(connected.first());
+        Arc::clone(found.unwrap_or(delivered_by))
     }
 
     /// Gives up the records of a stream that has ended.

@@ -124,9 +124,11 @@ async fn keep_open(
         let error = match opened {
             Ok(mut stream) => {
                 backoff.reset();
+                let connected = shared.connected(&address);
                 let Err(error) = stream.receive(&shared).await else {
                     break stream;
                 };
+                drop(connected);
                 shared.discard(&address);
                 error
             }
