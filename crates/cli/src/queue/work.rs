@@ -256,6 +256,11 @@ async fn check_idle(client: &Client, args: &WorkArgs) -> Result<(), Failure> {
 }
 
 impl Tally {
+    fn add(&mut self, other: &Tally) {
+        self.dropped += other.dropped;
+        self.unconfirmed += other.unconfirmed;
+    }
+
     fn result(&self) -> Result<(), Failure> {
         match (self.dropped, self.unconfirmed) {
             (0, 0) => Ok(()),
@@ -301,25 +306,23 @@ async fn run(args: &WorkArgs, client: &Client, queue: &QueueConsumer) -> Result<
                 }
                 Err(error) => result = Err(failure(error)),
             },
-            Some(done) = running.next() => result = done.map(|done| {
-                tally.dropped += done.dropped;
-                tally.unconfirmed += done.unconfirmed;
-            }),
+            Some(done) = running.next() => result = done.map(|done| tally.add(&done)),
             () = after(args.idle), if running.is_empty() => is_idle = true,
             failure = &mut unreachable => result = Err(failure),
             _ = signals.next() => is_interrupted = true,
         }
     }
     let finish = async {
-        running.collect::<Vec<_>>().await;
+        for done in running.collect::<Vec<_>>().await {
+            result = result.and(done.map(|done| tally.add(&done)));
+        }
         result?;
         if is_idle {
             check_idle(client, args).await?;
         }
-        if is_interrupted {
-            Ok(())
-        } else {
-            tally.result()
+        match args.idle.is_some() || args.count.is_some() {
+            true => tally.result(),
+            false => Ok(()),
         }
     };
     tokio::select! {
