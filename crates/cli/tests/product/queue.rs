@@ -305,6 +305,8 @@ fn drops_and_dead_letter_loops_are_not_silent() {
         .fails(1, &["the record is dropped", "dropped 1 record"]);
     queue(&broker, "configure a --dead-letters a").fails(1, &["cannot be its dead-letter topic"]);
     queue(&broker, "create b --dead-letters a").ok();
+    let reset = queue(&broker, "reset b --topic a --to beginning");
+    assert!(reset.code == 1 && (reset.out + &reset.err).contains("its own dead-letter topic"));
     queue(&broker, "create b --topic a").fails(2, &["its own dead-letter topic"]);
     queue(&broker, "configure a --dead-letters b").fails(0, &["a -> b -> a"]);
     assert!(
@@ -403,6 +405,16 @@ fn the_children_of_a_failed_command_end_with_it() {
     let job = "(sleep 5; echo late) & exit 1";
     let worked = broker.run(&["queue", "work", "q", "-q", "-n", "1", "--", "sh", "-c", job]);
     assert_eq!(worked.ok().out, "");
+}
+
+#[test]
+fn a_signal_does_not_hide_a_dropped_record() {
+    let broker = Broker::start();
+    create_without_dead_letters(&broker, "q --attempts 1");
+    broker.run_with(&["produce", "q"], "a\n").ok();
+    let job = "kill $PPID; sleep 1; exit 1";
+    let worked = broker.run(&["queue", "work", "q", "-n", "2", "--", "sh", "-c", job]);
+    worked.fails(1, &["dropped 1 record"]);
 }
 
 #[test]

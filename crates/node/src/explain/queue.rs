@@ -258,13 +258,15 @@ pub(crate) fn blocked_partition<'a>(
         partitions.find(|at| at.topic == affected.topic && at.partition == affected.partition)
     });
     // Without workers, the leader may not have loaded the keys.
-    affected.find(|partition| match is(Cause::NoWorkers) {
-        true => partition.retrying > 0,
-        false => {
-            (is(Cause::KeyOrder) || is(Cause::UnfinishedLimit))
-                && partition.blocking_offset.is_some()
-        }
-    })
+    affected.find(
+        |partition| match is(Cause::NoWorkers) || is(Cause::Retrying) {
+            true => partition.retrying > 0,
+            false => {
+                (is(Cause::KeyOrder) || is(Cause::UnfinishedLimit))
+                    && partition.blocking_offset.is_some()
+            }
+        },
+    )
 }
 
 /// Names the record that blocks a key, and the command that frees the key. `record` is absent if the

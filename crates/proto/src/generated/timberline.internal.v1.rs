@@ -3451,6 +3451,9 @@ pub struct ReopenResponse {
     /// The offsets whose records are no longer in the log.
     #[prost(int64, repeated, tag = "1")]
     pub missing: ::prost::alloc::vec::Vec<i64>,
+    /// The number of offsets that were listed again, or whose records were unfinished already.
+    #[prost(int64, tag = "2")]
+    pub redundant: i64,
 }
 /// The content of a receipt.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -147,7 +147,7 @@ impl SharePartitions {
         self: &Arc<Self>,
         topic: &Arc<TopicHandle>,
         request: &pb::ReopenRequest,
-    ) -> Result<Vec<i64>, ApiError> {
+    ) -> Result<pb::ReopenResponse, ApiError> {
         let share = self.open(&request.group_id.as_str().into(), topic, request.partition)?;
         share.synchronize().await?;
         let mut offsets = request.offsets.clone();
@@ -164,12 +164,12 @@ impl SharePartitions {
         })
         .await?;
         let (reopened, commit) = share.change(|delivery, _| match request.validate_only {
-            true => delivery.check_reopen(&present),
+            true => delivery.check_reopen(&present).map(|()| 0),
             false => delivery.reopen(&present),
         })?;
         commit.wait().await?;
         match reopened {
-            Ok(()) => Ok(missing),
+            Ok(redundant) => Ok(pb::ReopenResponse { missing, redundant }),
             Err(NotReopened::BeingCopied) => {
                 let message = "a dead letter is still being copied";
                 Err(ApiError::new(Reason::Overloaded, message))

@@ -1,8 +1,11 @@
 //! Lists and changes the unfinished records of a share partition, for operators.
 
+use std::time::Duration;
+
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{self, QueueRecordState};
 use timberline_state::queues::delivery::{Intervention, NotAltered, Unfinished};
+use tokio::time::{Instant, sleep};
 
 use super::load::settings_of;
 use super::partition::SharePartition;
@@ -12,6 +15,9 @@ use super::read::{LogReader, with_log};
 pub(crate) const RECORDS_MAX: usize = 1_000;
 /// A longer key is truncated in listings.
 pub(crate) const KEY_BYTES_MAX: usize = 256;
+/// How long a listing waits for the keys of an ordered queue, and how often it checks.
+const KEYS_WAIT: Duration = Duration::from_millis(500);
+const KEYS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Adds keys and timestamps, and removes the records that do not match and the offsets that have none.
 fn add_keys(log: &mut LogReader, records: &mut Vec<v1::UnfinishedRecord>, wanted: Option<&[u8]>) {
@@ -84,6 +90,11 @@ impl SharePartition {
         request: v1::ListQueueRecordsRequest,
     ) -> Result<v1::ListQueueRecordsResponse, ApiError> {
         self.synchronize().await?;
+        let began = Instant::now();
+        while self.edit(|inner, _| inner.delivery.has_unread_keys()) && began.elapsed() < KEYS_WAIT
+        {
+            sleep(KEYS_POLL_INTERVAL).await;
+        }
         let wanted = usize::try_from(request.max_records)
             .ok()
             .filter(|count| *count > 0);

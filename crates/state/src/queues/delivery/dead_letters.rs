@@ -131,15 +131,17 @@ impl Delivery {
 
     /// Makes finished records available with no failed attempts, once [`Delivery::barrier`]
     /// commits. Each is given by its offset and the hash of its key. Unfinished records are
-    /// unchanged.
+    /// unchanged, and their number is returned.
     ///
     /// # Errors
     /// See [`NotReopened`]. No record is then reopened.
-    pub fn reopen(&mut self, records: &[(i64, Option<u64>)]) -> Result<(), NotReopened> {
+    pub fn reopen(&mut self, records: &[(i64, Option<u64>)]) -> Result<i64, NotReopened> {
         self.check_reopen(records)?;
+        let mut redundant = 0;
         for &(offset, key) in records {
             let range = offset..offset.saturating_add(1);
             if self.has_unfinished(range.clone()) {
+                redundant += 1;
                 continue;
             }
             // The stored state has no ranges below its start offset.
@@ -150,6 +152,6 @@ impl Delivery {
             self.unfinished.set(range.clone(), ());
             self.changes.push(range, Change::Reopened(key), false);
         }
-        Ok(())
+        Ok(redundant)
     }
 }

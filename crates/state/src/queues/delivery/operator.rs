@@ -66,6 +66,11 @@ impl Delivery {
         self.keys.as_ref()?.blocker(blocked.start)
     }
 
+    /// Whether keys must still be read to tell which records are blocked.
+    pub fn has_unread_keys(&self) -> bool {
+        self.keys.as_ref().is_some_and(|keys| keys.end < self.end)
+    }
+
     /// Whether an offset is unfinished and has not been delivered, so that it may have no record.
     pub fn is_unattempted(&self, offset: i64) -> bool {
         let mut maps = self.ready.maps().iter().chain([&self.blocked]);
@@ -75,9 +80,15 @@ impl Delivery {
     /// At most `limit` unfinished offsets from `from` on, in order.
     pub fn list(&self, from: i64, limit: usize, only: Option<State>) -> Vec<Unfinished> {
         let (bounds, mut ranges) = (from..ALL.end, Vec::<(Range<i64>, Unfinished)>::new());
-        let ready = self.ready.maps().iter().map(|map| (map, State::Ready));
-        for (map, state) in ready.chain([(&self.blocked, State::Blocked)]) {
-            let parts = map.within(bounds.clone()).take(limit);
+        let ready = (self.ready.maps().iter()).map(|map| (map, bounds.clone(), State::Ready));
+        // Whether a record is blocked is unknown until its key has been read.
+        let indexed = self.keys.as_ref().map_or(from, |keys| keys.end.max(from));
+        let blocked = [
+            (&self.blocked, from..indexed, State::Blocked),
+            (&self.blocked, indexed..ALL.end, State::Unread),
+        ];
+        for (map, offsets, state) in ready.chain(blocked) {
+            let parts = map.within(offsets).take(limit);
             ranges.extend(parts.map(|(at, failures)| (at, unfinished(state, *failures, None))));
         }
         for (at, lock) in self.locks.within(bounds.clone()).take(limit) {

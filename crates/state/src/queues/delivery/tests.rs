@@ -385,7 +385,8 @@ fn records_are_reopened_together_or_not_at_all() {
         queue.end(1, start..start + 5, Outcome::reject(""));
     }
     let records: Vec<_> = (0..30).map(|offset| (offset, None)).collect();
-    assert_eq!(queue.delivery.reopen(&records[..20]), Ok(()));
+    assert_eq!(queue.delivery.reopen(&[(0, None), (0, None)]), Ok(1));
+    assert_eq!(queue.delivery.reopen(&records[..20]), Ok(1));
     assert_eq!(
         queue.delivery.reopen(&records[20..]),
         Err(NotReopened::Full)
@@ -544,6 +545,16 @@ fn a_reopened_record_waits_for_a_stored_lock_of_its_key() {
         .unwrap();
     queue.commit();
     assert_eq!(queue.fetch(2, 10), [(0, 1, 1)]);
+}
+
+#[test]
+fn a_record_whose_key_is_unknown_is_not_listed_as_blocked() {
+    let mut queue = Queue::new(1, &[("share.ordering", "key")]);
+    queue.delivery.read_up_to(1);
+    assert_eq!(
+        queue.delivery.list(0, 1, None)[0].state,
+        QueueRecordState::Unread
+    );
 }
 
 #[test]

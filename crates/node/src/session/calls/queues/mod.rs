@@ -414,9 +414,20 @@ pub(super) async fn reset(
     let before: HashMap<Tp, i64> = before.collect();
     let resolved = lag::resolve_reset(node, &request.items, &before, request.any_offset).await?;
     let mut results: Vec<_> = resolved.into_iter().map(|(_, result)| result).collect();
-    let mut partitions = Vec::new();
+    let (mut partitions, settings) = (Vec::new(), session.queue_settings(group));
     for result in results.iter_mut().filter(|result| result.error.is_none()) {
         match session.queue_topic(&result.topic_id) {
+            Ok(topic)
+                if settings.dead_letter_topic.as_deref() == Some(&*topic.name)
+                    && queue
+                        .partitions
+                        .iter()
+                        .all(|at| at.topic_id != result.topic_id) =>
+            {
+                let error =
+                    ApiError::invalid("topic", "a queue cannot read its own dead-letter topic");
+                result.error = Some(error.to_item());
+            }
             Ok(topic) => partitions.push(pb::DeliveryHeader {
                 topic_id: id_bytes(topic.id),
                 partition: result.partition,

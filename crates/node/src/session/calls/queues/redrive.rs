@@ -53,7 +53,7 @@ pub(in crate::session::calls) async fn reopen(
 ) -> Result<pb::ReopenResponse, ApiError> {
     let topic = session.queue_topic(&request.topic_id)?;
     let error = match session.node.queues.led.reopen(&topic, &request).await {
-        Ok(missing) => return Ok(pb::ReopenResponse { missing }),
+        Ok(response) => return Ok(response),
         Err(error) => error,
     };
     match leader_in(&error).filter(|_| !session.is_from_peer()) {
@@ -66,13 +66,14 @@ pub(in crate::session::calls) async fn reopen(
     }
 }
 
-/// Reopens the originals, or only checks that this is possible. Returns those that are missing.
+/// Reopens the originals, or only checks that this is possible. Returns those that are missing,
+/// and the number of those that were unfinished already.
 async fn reopen_all(
     session: &Session,
     queue: &v1::DescribeQueueResponse,
     letters: &[Letter],
     validate_only: bool,
-) -> Result<BTreeSet<Original>, ApiError> {
+) -> Result<(BTreeSet<Original>, i64), ApiError> {
     let mut by_partition = BTreeMap::<(Uuid, i32), Vec<i64>>::new();
     for (topic, partition, offset) in letters.iter().map(original) {
         by_partition
@@ -80,7 +81,7 @@ async fn reopen_all(
             .or_default()
             .push(offset);
     }
-    let mut missing = BTreeSet::new();
+    let (mut missing, mut redundant) = (BTreeSet::new(), 0);
     for ((topic, partition), mut offsets) in by_partition {
         let is_read = |known: &v1::QueuePartition| {
             known.topic_id == id_bytes(topic) && known.partition == partition
@@ -93,11 +94,13 @@ async fn reopen_all(
                 offsets,
                 validate_only,
             };
-            offsets = session.call(request).await?.missing;
+            let response = session.call(request).await?;
+            offsets = response.missing;
+            redundant += response.redundant;
         }
         missing.extend(offsets.into_iter().map(|offset| (topic, partition, offset)));
     }
-    Ok(missing)
+    Ok((missing, redundant))
 }
 
 /// The record to append in place of a missing original, or the reason why there is none.
@@ -365,7 +368,7 @@ async fn redrive_page(
     if page.start >= page.response.end_offset {
         return Ok(page.response);
     }
-    let missing = reopen_all(session, &page.queue, &page.selected, true).await?;
+    let (missing, _) = reopen_all(session, &page.queue, &page.selected, true).await?;
     let replacements = page.replace_missing(session, &missing, request.missing());
     let position = page.position()?;
     lease(session, &request.group_id, lease_id, Action::Renew).await?;
@@ -379,12 +382,12 @@ async fn redrive_page(
     response.republished = replacements.len() as i64;
     republish(session, replacements).await?;
     // A record may have been deleted since the check.
-    let missing = reopen_all(session, &queue, &selected, false).await?;
+    let (missing, redundant) = reopen_all(session, &queue, &selected, false).await?;
     let lacking = selected
         .iter()
         .filter(|letter| missing.contains(&original(letter)))
         .count() as i64;
-    response.reopened = selected.len() as i64 - lacking;
+    response.reopened = selected.len() as i64 - lacking - redundant;
     response.skipped = lacking - response.republished;
     session
         .queue_command(&request.group_id, Some(Kind::Redriven(position)))
