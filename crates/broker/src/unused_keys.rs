@@ -14,6 +14,8 @@ pub(crate) fn warn(config: &BrokerConfig, warnings: &Warnings) {
     let has_console_settings = console.write
         || console.hosts != defaults.console.hosts
         || console.streams_max != defaults.console.streams_max;
+    let mut backup = config.backup.clone();
+    backup.enable = defaults.backup.enable;
     for (key, is_unused, reason) in [
         (
             "access.token_keys_file",
@@ -42,8 +44,12 @@ pub(crate) fn warn(config: &BrokerConfig, warnings: &Warnings) {
         ),
         (
             "[backup]",
-            lacks_store && config.backup.enable && config.backup != defaults.backup,
-            "tier.url is not set",
+            (lacks_store || !config.backup.enable) && backup != defaults.backup,
+            if lacks_store {
+                "tier.url is not set"
+            } else {
+                "backup.enable is false"
+            },
         ),
         (
             "[console]",

@@ -102,12 +102,22 @@ fn settings_of_a_feature_that_is_off_are_warnings() {
 }
 
 #[test]
-fn an_encryption_key_that_the_store_ignores_is_a_warning() {
+fn settings_that_a_store_does_not_use_are_warnings() {
     let store = tempfile::tempdir().unwrap();
     let url = format!("tier.url={}", store.path().display());
-    let broker = Broker::start_with(&["--set", &url, "--set", "tier.kms_key=alias/a"]);
+    let broker = Broker::start_with(&[
+        "--set",
+        &url,
+        "--set",
+        "tier.kms_key=alias/a",
+        "--set",
+        "backup.enable=false",
+        "--set",
+        "backup.retention=30d",
+    ]);
     wait_for("the warning", || {
         let health = broker.run(&["cluster", "health"]).out;
-        health.contains("tier.kms_key has no effect").then_some(())
+        (health.contains("tier.kms_key has no effect") && health.contains("backup.enable is false"))
+            .then_some(())
     });
 }
