@@ -225,7 +225,7 @@ impl Audit {
             left_out,
             ..*entry
         };
-        let line = serde_json::to_string(&entry).unwrap_or_default() + "\n";
+        let line = escape_unprintable(&serde_json::to_string(&entry).unwrap_or_default()) + "\n";
         let bytes = line.len() as u64;
         let has_room = self.queued.fetch_add(bytes, Ordering::Relaxed) < QUEUED_BYTES_MAX;
         if !has_room || lines.try_send(line).is_err() {
@@ -284,5 +284,33 @@ impl Audit {
             );
         }
         is_new
+    }
+}
+
+/// Escapes the characters that JSON permits in strings, but that could control a terminal.
+fn escape_unprintable(json: &str) -> String {
+    let mut text = String::with_capacity(json.len());
+    for character in json.chars() {
+        if character.is_ascii_graphic() || character.escape_debug().len() == 1 {
+            text.push(character);
+        } else {
+            let mut units = [0; 2];
+            let units = character.encode_utf16(&mut units).iter();
+            text.extend(units.map(|unit| format!("\\u{unit:04x}")));
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unprintable_characters_are_escaped_without_changing_the_value() {
+        let value = "é \"\u{9b}\u{202e}\u{e0001}";
+        let json = escape_unprintable(&serde_json::to_string(value).unwrap());
+        assert_eq!(json, r#""é \"\u009b\u202e\udb40\udc01""#);
+        assert_eq!(serde_json::from_str::<String>(&json).unwrap(), value);
     }
 }

@@ -66,7 +66,7 @@ impl AuditFile {
             if self.pending.is_empty() {
                 let first = match lines.recv_timeout(RETRY_INTERVAL) {
                     Err(RecvTimeoutError::Disconnected) => return,
-                    Err(RecvTimeoutError::Timeout) if !is_failing => {
+                    Err(RecvTimeoutError::Timeout) if !is_failing && !self.is_deleted() => {
                         task.works();
                         continue;
                     }
@@ -93,12 +93,14 @@ impl AuditFile {
         }
     }
 
+    fn is_deleted(&self) -> bool {
+        self.file.metadata().is_ok_and(|at| at.nlink() == 0)
+    }
+
     /// If the path cannot be opened, the old file is better than none, unless it is deleted.
     fn reopen_and_write(&mut self) -> (io::Result<()>, io::Result<()>) {
         match self.follow_rotation() {
-            Err(error) if self.file.metadata().is_ok_and(|at| at.nlink() == 0) => {
-                (Ok(()), Err(error))
-            }
+            Err(error) if self.is_deleted() => (Ok(()), Err(error)),
             reopened => (reopened, self.write_pending()),
         }
     }
