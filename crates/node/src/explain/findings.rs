@@ -635,6 +635,10 @@ pub(super) fn report(
             "unknown",
             "No problem was found, but the group could not be examined fully.".to_owned(),
         ),
+        None if evidence.single_duplicate().is_some() => (
+            "unknown",
+            "A client was rejected because its instance ID is in use, and may have had other topics to read.".to_owned(),
+        ),
         None if unattended > 0 => (
             "unknown",
             format!(

@@ -703,3 +703,15 @@ fn an_unsubscribed_partition_with_an_offset_beyond_its_end_is_a_problem() {
     };
     assert_eq!(diagnose(&evidence).status, "problem");
 }
+
+#[test]
+fn a_group_that_rejected_an_instance_id_once_is_not_known_to_be_healthy() {
+    let mut evidence = group(1);
+    evidence.partitions.clear();
+    assert_eq!(diagnose(&evidence).status, "healthy");
+    evidence.rejections.push(Rejection {
+        at: evidence.now,
+        ..Rejection::new(("app", ""), Some("a"), "fenced")
+    });
+    assert_eq!(diagnose(&evidence).status, "unknown");
+}
