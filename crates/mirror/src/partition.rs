@@ -8,7 +8,7 @@ mod at_offsets;
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -25,7 +25,7 @@ use crate::commit::commit;
 use crate::deletion_watch::DeletionWatch;
 use crate::positions::Positions;
 use crate::settings::{MESSAGE_BYTES, largest_message};
-use crate::source::committed;
+use crate::source::{DecodedBatch, committed};
 use crate::uncheckpointed::UncheckpointedRecords;
 
 /// How long a pass of the main loop waits for acknowledgements. A partition that takes longer is
@@ -50,6 +50,8 @@ const RESEND_MAX: u32 = 20;
 const RESEND_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of user notices per partition in one pass. Further notices are only counted.
 const NOTES_MAX: usize = 20;
+/// A timestamp that is ahead by less than this is attributed to the difference between clocks.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 
 /// Handles to the target cluster.
 pub(crate) struct Target<'a> {
@@ -103,6 +105,7 @@ pub(crate) struct Partition {
     /// The source's error code for this pass, if any.
     pub(crate) source_error: Option<i16>,
     pub(crate) halted: Option<Halt>,
+    has_future_timestamps: bool,
     notes: Vec<String>,
     omitted_notes: usize,
 }
@@ -140,6 +143,7 @@ impl Partition {
             stored: (String::new(), Instant::now()),
             source_error: None,
             halted: None,
+            has_future_timestamps: false,
             notes: Vec::new(),
             omitted_notes: 0,
         }
@@ -228,18 +232,20 @@ impl Partition {
         for note in self.deletions.check(&self.topic, &data, &self.positions) {
             self.note(&note);
         }
+        let (high_watermark, parts) = (data.high_watermark, committed(data));
+        self.check_timestamps(&parts);
         if self.positions.preserves_offsets {
             // Target records beyond the source's end cannot have come from a mirror.
             if self
                 .uncheckpointed
                 .as_ref()
-                .is_some_and(|written| (0..written.end()).contains(&data.high_watermark))
+                .is_some_and(|written| (0..written.end()).contains(&high_watermark))
             {
                 self.halt_on_foreign_records();
             }
-            return self.copy_at_offsets(committed(data), target).await;
+            return self.copy_at_offsets(parts, target).await;
         }
-        for part in committed(data) {
+        for part in parts {
             let next = part.next_offset;
             let records = match part.records {
                 Ok(records) => records,
@@ -267,6 +273,22 @@ impl Partition {
         }
 
         Ok(())
+    }
+
+    /// Warns once of future timestamps, which Kafka's retention follows and the target's does not.
+    fn check_timestamps(&mut self, parts: &[DecodedBatch]) {
+        let limit = (SystemTime::now() + CLOCK_TOLERANCE).duration_since(UNIX_EPOCH);
+        let limit_ms = limit.unwrap_or_default().as_millis() as i64;
+        let mut records = parts.iter().flat_map(|part| part.records.iter().flatten());
+        if !self.has_future_timestamps
+            && let Some(record) = records.find(|record| record.timestamp > limit_ms)
+        {
+            self.has_future_timestamps = true;
+            self.note(&format!(
+                "the record at source offset {} has a future timestamp. The target counts the retention of such records from now, so it may delete them before the source does; raise its retention.ms to keep them",
+                record.offset
+            ));
+        }
     }
 
     /// Copies records and returns whether all of them were handled. Unhandled records are fetched

@@ -4,6 +4,7 @@ use std::fmt::Write;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use timberline_client::{Client, ClientOptions};
 use timberline_mirror::{Mirror, Options};
@@ -365,4 +366,18 @@ fn a_secured_cluster_is_copied_with_its_users() {
         let listed = target.run(&[list, "list"]).ok().out;
         assert!(listed.contains(name), "{list}: {listed}");
     }
+}
+
+#[test]
+fn records_that_the_target_would_expire_earlier_are_reported() {
+    let ((source, address), target) = (source(), Broker::start());
+    source.run(&["topic", "create", "t"]).ok();
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    let record =
+        serde_json::json!({"value": "a", "timestamp_ms": now.as_millis() as u64 + 1_800_000});
+    source
+        .run_with(&["produce", "t", "--format", "json"], record.to_string())
+        .ok();
+    let ran = target.run(&["mirror", "--from", &address, "--until-end"]);
+    assert!((ran.out + &ran.err).contains("has a future timestamp"));
 }
