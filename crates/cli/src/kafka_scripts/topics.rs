@@ -64,7 +64,8 @@ pub(super) async fn run(args: &TopicsArgs) -> Result<String, Failure> {
             "Topic '{topic}' does not exist as expected"
         )));
     }
-    let mut text = String::new();
+    // As in Kafka, a topic that cannot be changed does not keep the others from being changed.
+    let (mut text, mut changed) = (String::new(), Ok(()));
     for topic in topics {
         let name = topic.name.clone().unwrap_or_default();
         if args.list {
@@ -76,12 +77,13 @@ pub(super) async fn run(args: &TopicsArgs) -> Result<String, Failure> {
                 &configs::of_topic(&mut cluster, &name).await?,
             );
         } else if args.delete {
-            delete(&mut cluster, name).await?;
+            changed = changed.and(delete(&mut cluster, name).await);
         } else {
-            extend(&mut cluster, name, args.partitions.unwrap_or_default()).await?;
+            changed =
+                changed.and(extend(&mut cluster, name, args.partitions.unwrap_or_default()).await);
         }
     }
-    Ok(text)
+    changed.map(|()| text)
 }
 
 /// The topics that `--topic` selects, ordered by name.

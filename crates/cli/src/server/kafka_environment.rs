@@ -168,8 +168,8 @@ impl Translation {
                 true
             }
             "ssl.client.auth" => value != "none",
-            "zookeeper.set.acl" => value != "false",
-            "allow.everyone.if.no.acl.found" => value != "true",
+            "zookeeper.set.acl" => !value.eq_ignore_ascii_case("false"),
+            "allow.everyone.if.no.acl.found" => !value.eq_ignore_ascii_case("true"),
             _ if setting.ends_with("opts") => {
                 ["java.security.auth", "java.security.krb5", "javax.net.ssl"]
                     .iter()
@@ -489,8 +489,8 @@ impl Translation {
         {
             return Err("KAFKA_ZOOKEEPER_CONNECT cannot form a cluster; list the brokers in KAFKA_CONTROLLER_QUORUM_VOTERS".to_owned());
         }
-        if voters.is_empty() && self.remaining.iter().any(needs_peers) {
-            self.warnings.push("a replication factor exceeds 1, but KAFKA_CONTROLLER_QUORUM_VOTERS is not set; without it or cluster.seeds, this broker forms a cluster of its own".to_owned());
+        if voters.len() <= 1 && self.remaining.iter().any(needs_peers) {
+            self.warnings.push("a replication factor exceeds 1, but KAFKA_CONTROLLER_QUORUM_VOTERS lists no other broker; unless cluster.seeds does, this broker forms a cluster of its own".to_owned());
         }
         if voters.len() > 1 {
             let controller = controller

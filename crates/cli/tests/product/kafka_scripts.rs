@@ -46,6 +46,15 @@ fn topics_are_set_up_as_with_kafkas_scripts() {
         assert!(described.contains(part), "{described}");
     }
 
+    topics("--alter --topic a --partitions 20").ok();
+    topics("--alter --topic a.* --partitions 20").fails(1, &[]);
+    assert!(
+        topics("--describe --topic ab")
+            .ok()
+            .out
+            .contains("PartitionCount: 20")
+    );
+
     topics("--delete --topic a").ok();
     assert_eq!(topics("--list --topic a.*").ok().out, "ab\n");
     topics("--describe --topic a").fails(1, &["Topic 'a' does not exist as expected"]);
