@@ -147,9 +147,32 @@ pub(super) struct ConfigureArgs {
     common: AdminArgs,
 }
 
+fn dead_letter_topic(entries: &[ConfigEntry]) -> Option<&str> {
+    let entry = entries
+        .iter()
+        .find(|entry| entry.key == DEAD_LETTER_TOPIC)?;
+    Some(entry.value.as_str()).filter(|name| !name.is_empty())
+}
+
+/// Warns if a change of the dead-letter topic has left dead letters that await a redrive.
+fn warn_of_former_dead_letters(
+    awaiting: Option<i64>,
+    before: &[ConfigEntry],
+    after: &[ConfigEntry],
+) {
+    if let Some(former) = dead_letter_topic(before)
+        && awaiting > Some(0)
+        && dead_letter_topic(after) != Some(former)
+    {
+        warn(&format!(
+            "dead letters in {former} have not been redriven, and a redrive no longer finds them; to return them, set --dead-letters {former} again"
+        ));
+    }
+}
+
 /// Warns if the queue's failed records are dropped, or circulate forever.
 async fn warn_of_failures(admin: &Admin, queue: &str, entries: &[ConfigEntry]) {
-    if !(entries.iter()).any(|entry| entry.key == DEAD_LETTER_TOPIC && !entry.value.is_empty()) {
+    if dead_letter_topic(entries).is_none() {
         return warn(&format!(
             "queue {queue} drops records that are rejected or run out of attempts; keep them with --dead-letters TOPIC"
         ));
@@ -290,7 +313,7 @@ pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
     admin.validate_queue_config(queue, &[]).await?;
     let known = match admin.describe_queue(queue).await {
         Err(error) if error.reason() == Some(Reason::UnknownGroup) => None,
-        described => Some(described?.partitions),
+        described => Some(described?),
     };
     if known.is_none() && admin.describe_group(queue, false).await.is_ok() {
         let message = format!("`{queue}` is a consumer group, not a queue");
@@ -301,11 +324,12 @@ pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
     }
     let mut created = Vec::from_iter(args.settings.apply(&admin, queue, &[]).await?);
     let mut targets = Vec::new();
-    for topic in args
-        .topics
-        .iter()
-        .filter(|topic| known.iter().flatten().all(|at| at.topic != **topic))
-    {
+    for topic in args.topics.iter().filter(|topic| {
+        known
+            .iter()
+            .flat_map(|queue| &queue.partitions)
+            .all(|at| at.topic != **topic)
+    }) {
         created.extend(ensure_topic(&admin, topic).await?);
         targets.push(ResetTarget {
             topic: topic.clone(),
@@ -318,6 +342,8 @@ pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
     }
     let entries = admin.describe_queue_config(queue).await?;
     warn_of_failures(&admin, queue, &entries).await;
+    let awaiting = known.as_ref().and_then(|queue| queue.awaiting_redrive);
+    warn_of_former_dead_letters(awaiting, &before, &entries);
     let value = json!({
         "queue": queue,
         "created": known.is_none(),
@@ -355,24 +381,13 @@ pub(super) async fn configure(args: ConfigureArgs) -> Result<(), Failure> {
     let described = admin.describe_queue(queue).await;
     let created = args.settings.apply(&admin, queue, &args.unset).await?;
     let entries = admin.describe_queue_config(queue).await?;
-    let target = |entries: &[ConfigEntry]| {
-        entries
-            .iter()
-            .find(|entry| entry.key == DEAD_LETTER_TOPIC)
-            .cloned()
-    };
-    if target(&before) != target(&entries) {
+    if dead_letter_topic(&before) != dead_letter_topic(&entries) {
         warn_of_failures(&admin, queue, &entries).await;
         let awaiting = described
             .as_ref()
             .ok()
             .and_then(|queue| queue.awaiting_redrive);
-        if let Some(former) = target(&before).filter(|_| awaiting > Some(0)) {
-            warn(&format!(
-                "dead letters in {0} have not been redriven, and a redrive no longer finds them; to return them, set --dead-letters {0} again",
-                former.value
-            ));
-        }
+        warn_of_former_dead_letters(awaiting, &before, &entries);
     }
     let is_missing = described.is_err_and(|error| error.reason() == Some(Reason::UnknownGroup));
     let is_wide = args.common.output.is_wide();

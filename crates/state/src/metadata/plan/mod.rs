@@ -562,6 +562,7 @@ pub fn alter_config(
     after.retain(|key, _| !unset.contains(key));
     after.extend(set.clone());
     check_tiering(table, &topic.config, &after, bounds)?;
+    queues::check_dead_letters_kept(table, topic, &after)?;
     Ok(Command::AlterTopicConfig(pb::AlterTopicConfig {
         topic_id: id_bytes(topic.id),
         set,

@@ -9,7 +9,7 @@ use timberline_proto::v1::AlterQueueConfigRequest;
 use super::{CONFIG_CHANGES_MAX, QUEUE_OPERATIONS_LEVEL, QUEUES_LEVEL};
 use crate::metadata::table::{Table, Topic};
 use crate::queues::settings::{self, DEAD_LETTER_TOPIC};
-use crate::topic::config::{Defaults, TopicConfig};
+use crate::topic::config::{Defaults, Explicit, TopicConfig};
 use crate::topic::name::is_internal;
 
 /// Maximum number of groups with settings.
@@ -39,19 +39,49 @@ pub fn check_queue_operations_enabled(table: &Table, operation: &str) -> Result<
     Err(ApiError::new(Reason::NotSupported, message))
 }
 
+fn is_compacted(config: &Explicit) -> bool {
+    TopicConfig::resolve(config, &Defaults::default())
+        .compaction
+        .is_some()
+}
+
+/// # Errors
+/// `INVALID_CONFIG` if the new configuration begins to compact a dead-letter topic.
+pub(super) fn check_dead_letters_kept(
+    table: &Table,
+    topic: &Topic,
+    after: &Explicit,
+) -> Result<(), ApiError> {
+    let uses_topic = |group: &str| {
+        table
+            .group_config(group)
+            .settings
+            .dead_letter_topic
+            .as_ref()
+            == Some(&topic.name)
+    };
+    if is_compacted(&topic.config)
+        || !is_compacted(after)
+        || !table.configured_groups().any(|group| uses_topic(group))
+    {
+        return Ok(());
+    }
+    let message = format!(
+        "`{}` is a queue's dead-letter topic, and compaction would delete dead letters; change the queue's {DEAD_LETTER_TOPIC} first",
+        topic.name
+    );
+    Err(ApiError::new(Reason::InvalidConfig, message).with_field("cleanup.policy"))
+}
+
 /// Looks up a topic that is to receive dead letters.
 ///
 /// # Errors
 /// `INVALID_CONFIG` if it is missing, internal or compacted.
 pub fn dead_letter_topic<'a>(table: &'a Table, name: &str) -> Result<&'a Arc<Topic>, ApiError> {
-    let is_compacted = |topic: &Topic| {
-        let config = TopicConfig::resolve(&topic.config, &Defaults::default());
-        config.compaction.is_some()
-    };
     let flaw = match table.topic_named(name) {
         None => format!("does not exist; create it with `timberline topic create {name}`"),
         Some(_) if is_internal(name) => "is internal".to_owned(),
-        Some(topic) if is_compacted(topic) => {
+        Some(topic) if is_compacted(&topic.config) => {
             "is compacted, which would delete dead letters".to_owned()
         }
         Some(topic) => return Ok(topic),

@@ -98,6 +98,16 @@ impl Session {
         self.create_queue(command).await
     }
 
+    fn check_not_dead_letter_topic(&self, group: &str, topic: &str) -> Result<(), ApiError> {
+        match self.queue_settings(group).dead_letter_topic.as_deref() == Some(topic) {
+            true => Err(ApiError::invalid(
+                "topic",
+                "a queue cannot read its own dead-letter topic",
+            )),
+            false => Ok(()),
+        }
+    }
+
     /// Authorizes a gRPC worker, and creates its queue if necessary.
     pub(in crate::session) async fn open_queue(
         &self,
@@ -109,7 +119,9 @@ impl Session {
             if !is_known(&self.node.directory, Some(&name), None) {
                 self.node.controller.await_current_metadata().await?;
             }
-            self.queue_topic(self.topic(Operation::Read, Some(&name))?.id.as_bytes())?;
+            let topic =
+                self.queue_topic(self.topic(Operation::Read, Some(&name))?.id.as_bytes())?;
+            self.check_not_dead_letter_topic(group, &topic.name)?;
         }
         self.creating_queue(group, None).await.map(drop)
     }
@@ -414,20 +426,13 @@ pub(super) async fn reset(
     let before: HashMap<Tp, i64> = before.collect();
     let resolved = lag::resolve_reset(node, &request.items, &before, request.any_offset).await?;
     let mut results: Vec<_> = resolved.into_iter().map(|(_, result)| result).collect();
-    let (mut partitions, settings) = (Vec::new(), session.queue_settings(group));
+    let mut partitions = Vec::new();
     for result in results.iter_mut().filter(|result| result.error.is_none()) {
-        match session.queue_topic(&result.topic_id) {
+        let topic = session.queue_topic(&result.topic_id).and_then(|topic| {
+            session.check_not_dead_letter_topic(group, &topic.name)?;
             Ok(topic)
-                if settings.dead_letter_topic.as_deref() == Some(&*topic.name)
-                    && queue
-                        .partitions
-                        .iter()
-                        .all(|at| at.topic_id != result.topic_id) =>
-            {
-                let error =
-                    ApiError::invalid("topic", "a queue cannot read its own dead-letter topic");
-                result.error = Some(error.to_item());
-            }
+        });
+        match topic {
             Ok(topic) => partitions.push(pb::DeliveryHeader {
                 topic_id: id_bytes(topic.id),
                 partition: result.partition,
