@@ -174,36 +174,36 @@ async fn process(
         }
     };
     let is_rejected = matches!(end, End::Exited(status) if status.code() == Some(REJECT_CODE));
-    let has_failed =
-        matches!(end, End::TimedOut) || matches!(end, End::Exited(status) if !status.success());
-    let is_dropped =
-        record.drops_failures && (is_rejected || has_failed && record.is_final_attempt);
     let is_lost = matches!(end, End::LockLost(_));
     let (outcome, result) = match end {
-        End::Exited(status) if status.success() => ("accepted".to_owned(), record.accept().await),
+        End::Exited(status) if status.success() => {
+            ("accepted".to_owned(), record.accept().await.map(|()| false))
+        }
         End::Exited(status) if is_rejected => (
             "rejected".to_owned(),
-            record.reject(&reason_of(status)).await,
+            record.reject_and_check(&reason_of(status)).await,
         ),
         End::Exited(status) => (
             format!("failed ({status})"),
-            record.fail(&reason_of(status)).await,
+            record.fail_and_check(&reason_of(status)).await,
         ),
         End::TimedOut => (
             "exceeded --max-time".to_owned(),
-            record.fail("the command exceeded --max-time").await,
+            record
+                .fail_and_check("the command exceeded --max-time")
+                .await,
         ),
         End::LockLost(cause) => {
             // If the lock does still exist, the next attempt need not wait for it.
             drop(record.put_back());
             (
                 format!("killed the command, because the lock is lost: {cause}"),
-                Ok(()),
+                Ok(false),
             )
         }
     };
     let tally = Tally {
-        dropped: usize::from(is_dropped && !is_rejected && result.is_ok()),
+        dropped: usize::from(!is_rejected && matches!(result, Ok(true))),
         unconfirmed: usize::from(is_lost || result.is_err()),
     };
     let line = match result {
@@ -211,11 +211,11 @@ async fn process(
             "{name}: {outcome}, but that is not confirmed: {}",
             cause_of(&error)
         ),
-        Ok(()) if is_dropped => format!(
+        Ok(true) => format!(
             "warning: {name}: {outcome}; the record is dropped, because the queue has no dead-letter topic"
         ),
-        Ok(()) if !is_lost && (args.quiet || runner.is_none()) => return Ok(tally),
-        Ok(()) => format!("{name}: {outcome}"),
+        Ok(false) if !is_lost && (args.quiet || runner.is_none()) => return Ok(tally),
+        Ok(false) => format!("{name}: {outcome}"),
     };
     let _ = write(move || writeln!(stderr(), "{line}")).await;
     Ok(tally)

@@ -305,6 +305,10 @@ fn drops_and_dead_letter_loops_are_not_silent() {
         .fails(1, &["the record is dropped", "dropped 1 record"]);
     queue(&broker, "configure a --dead-letters a").fails(1, &["cannot be its dead-letter topic"]);
     queue(&broker, "create b --dead-letters a").ok();
+    queue(&broker, "work b --topic a -n 1").fails(1, &["its own dead-letter topic"]);
+    broker
+        .run(&["topic", "config", "a", "--set", "cleanup.policy=compact"])
+        .fails(1, &["dead-letter topic"]);
     let reset = queue(&broker, "reset b --topic a --to beginning");
     assert!(reset.code == 1 && (reset.out + &reset.err).contains("its own dead-letter topic"));
     queue(&broker, "create b --topic a").fails(2, &["its own dead-letter topic"]);
@@ -405,6 +409,22 @@ fn the_children_of_a_failed_command_end_with_it() {
     let job = "(sleep 5; echo late) & exit 1";
     let worked = broker.run(&["queue", "work", "q", "-q", "-n", "1", "--", "sh", "-c", job]);
     assert_eq!(worked.ok().out, "");
+}
+
+#[test]
+fn a_drop_is_reported_according_to_the_settings_when_the_job_ends() {
+    let broker = Broker::start();
+    create_without_dead_letters(&broker, "q --attempts 5");
+    broker.run_with(&["produce", "q"], "a\n").ok();
+    let (began, may_end) = (broker.path("began"), broker.path("may-end"));
+    let mut command = broker.command(["queue", "work", "q", "-n", "1", "--", "sh", "-c"]);
+    command.arg(r#"touch "$0"; until [ -e "$1" ]; do sleep 0.1; done; sleep 2; exit 1"#);
+    command.args([&began, &may_end]);
+    let worker = spawn(command);
+    wait_for("the command", || began.exists().then_some(()));
+    queue(&broker, "configure q --attempts 1").ok();
+    File::create(may_end).unwrap();
+    finish(worker).fails(1, &["dropped 1 record"]);
 }
 
 #[test]

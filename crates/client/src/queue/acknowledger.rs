@@ -109,7 +109,7 @@ async fn send(shared: Arc<Shared>, address: Arc<str>, mut batch: Vec<Pending>) {
             match result_at(&response, index) {
                 Err(error) if error.is_retriable() && may_repeat => batch.push(pending),
                 Err(error) if is_repeated && is_done(&pending.acknowledgement, &error) => {
-                    drop(pending.done.send(Ok(())))
+                    drop(pending.done.send(Ok(None)))
                 }
                 result => drop(pending.done.send(result)),
             }
@@ -120,7 +120,7 @@ async fn send(shared: Arc<Shared>, address: Arc<str>, mut batch: Vec<Pending>) {
     }
 }
 
-fn result_at(response: &Result<v1::AcknowledgeResponse>, index: usize) -> Result<()> {
+fn result_at(response: &Result<v1::AcknowledgeResponse>, index: usize) -> Result<Option<bool>> {
     let result = response.as_ref().map_err(Error::clone)?.results.get(index);
     let result = result.ok_or_else(|| Error::Protocol {
         message: "Acknowledge returned too few results".to_owned(),
@@ -128,5 +128,7 @@ fn result_at(response: &Result<v1::AcknowledgeResponse>, index: usize) -> Result
     result
         .error
         .as_ref()
-        .map_or(Ok(()), |error| Err(ApiError::from_item(error).into()))
+        .map_or(Ok(result.is_dropped), |error| {
+            Err(ApiError::from_item(error).into())
+        })
 }

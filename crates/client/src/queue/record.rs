@@ -94,7 +94,22 @@ impl QueueRecord {
     }
 
     fn send(&self, verdict: v1::Acknowledgement) -> impl Future<Output = Result<()>> + use<> {
-        self.lease.0.acknowledge(verdict, &self.address)
+        let result = self.lease.0.acknowledge(verdict, &self.address);
+        async { result.await.map(drop) }
+    }
+
+    /// Sends a release or a rejection, and returns whether the record is dropped.
+    fn send_failure(
+        mut self,
+        kind: AcknowledgeType,
+        reason: &str,
+    ) -> impl Future<Output = Result<bool>> + use<> {
+        let mut verdict = self.verdict(kind);
+        verdict.reason = reason.chars().take(REASON_CHARS_MAX).collect();
+        let expected =
+            self.drops_failures && (self.is_final_attempt || kind == AcknowledgeType::Reject);
+        let result = self.lease.0.acknowledge(verdict, &self.address);
+        async move { Ok(result.await?.unwrap_or(expected)) }
     }
 
     /// Finishes the record. Once this succeeds, only a reset or a redrive delivers it again. If the
@@ -112,10 +127,15 @@ impl QueueRecord {
     }
 
     /// Like [`release`](Self::release). If this was the last attempt, the dead letter has the reason.
-    pub fn fail(mut self, reason: &str) -> impl Future<Output = Result<()>> + use<> {
-        let mut verdict = self.verdict(AcknowledgeType::Release);
-        verdict.reason = reason.chars().take(REASON_CHARS_MAX).collect();
-        self.send(verdict)
+    pub fn fail(self, reason: &str) -> impl Future<Output = Result<()>> + use<> {
+        let result = self.fail_and_check(reason);
+        async { result.await.map(drop) }
+    }
+
+    /// Like [`fail`](Self::fail). Returns whether the queue has dropped the record, which depends on
+    /// its settings now, not those at the delivery.
+    pub fn fail_and_check(self, reason: &str) -> impl Future<Output = Result<bool>> + use<> {
+        self.send_failure(AcknowledgeType::Release, reason)
     }
 
     /// Like [`release`](Self::release), with a delay of up to seven days instead of the back-off.
@@ -127,10 +147,14 @@ impl QueueRecord {
 
     /// Makes the record a dead letter without further attempts. The copy has the first 256 bytes of
     /// the reason.
-    pub fn reject(mut self, reason: &str) -> impl Future<Output = Result<()>> + use<> {
-        let mut verdict = self.verdict(AcknowledgeType::Reject);
-        verdict.reason = reason.chars().take(REASON_CHARS_MAX).collect();
-        self.send(verdict)
+    pub fn reject(self, reason: &str) -> impl Future<Output = Result<()>> + use<> {
+        let result = self.reject_and_check(reason);
+        async { result.await.map(drop) }
+    }
+
+    /// Like [`reject`](Self::reject). Returns whether the queue has dropped the record.
+    pub fn reject_and_check(self, reason: &str) -> impl Future<Output = Result<bool>> + use<> {
+        self.send_failure(AcknowledgeType::Reject, reason)
     }
 
     /// Returns a record whose processing never began. The delivery does not count as an attempt.

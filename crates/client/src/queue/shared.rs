@@ -33,7 +33,8 @@ impl Received {
 pub(super) struct Pending {
     pub(super) acknowledgement: v1::Acknowledgement,
     pub(super) address: Arc<str>,
-    pub(super) done: oneshot::Sender<Result<()>>,
+    /// Gets whether the queue has dropped the record, if the broker says so.
+    pub(super) done: oneshot::Sender<Result<Option<bool>>>,
 }
 
 pub(super) struct Shared {
@@ -215,7 +216,7 @@ impl Shared {
         &self,
         acknowledgement: v1::Acknowledgement,
         address: &Arc<str>,
-    ) -> impl Future<Output = Result<()>> + use<> {
+    ) -> impl Future<Output = Result<Option<bool>>> + use<> {
         let (done, result) = oneshot::channel();
         let _ = self.acknowledgements.send(Pending {
             acknowledgement,
@@ -229,7 +230,7 @@ impl Shared {
     pub(super) fn return_buffered(
         &self,
         age: Duration,
-    ) -> Vec<impl Future<Output = Result<()>> + use<>> {
+    ) -> Vec<impl Future<Output = Result<Option<bool>>> + use<>> {
         let mut buffer = self.buffer.lock();
         let count = buffer.partition_point(|received| received.at.elapsed() >= age);
         let give_back = |received: Received| {

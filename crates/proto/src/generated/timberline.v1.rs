@@ -11553,6 +11553,9 @@ pub struct AcknowledgeResult {
     /// LOCK_LOST and ALREADY_FINISHED are final. After a retriable error the outcome is unknown.
     #[prost(message, optional, tag = "1")]
     pub error: ::core::option::Option<ItemError>,
+    /// Whether the acknowledgement made the queue drop the record. Absent from older brokers.
+    #[prost(bool, optional, tag = "2")]
+    pub is_dropped: ::core::option::Option<bool>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListQueuesRequest {}

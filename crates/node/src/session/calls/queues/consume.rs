@@ -254,14 +254,11 @@ pub(in crate::session::calls) async fn acknowledge(
     });
     for (items, outcome) in by_partition.values().zip(join_all(calls).await) {
         for (at, (index, ..)) in items.iter().enumerate() {
-            results[*index].error = match &outcome {
-                Ok(results) => results
-                    .get(at)
-                    .map_or(Some(api_errors::task_ended().to_item()), |result| {
-                        result.error.clone()
-                    }),
-                Err(error) => Some(error.to_item()),
-            };
+            match outcome.as_ref().map(|results| results.get(at)) {
+                Ok(Some(result)) => results[*index] = result.clone(),
+                Ok(None) => results[*index].error = Some(api_errors::task_ended().to_item()),
+                Err(error) => results[*index].error = Some(error.to_item()),
+            }
         }
     }
     Ok(AcknowledgeResponse { results })
@@ -289,16 +286,23 @@ async fn acknowledge_locally(
     let (outcomes, commit) = share.change(|delivery, now| {
         let apply = |(_, receipt, outcome): &Item| {
             let one = [(receipt.offset..receipt.offset + 1, outcome.clone())];
-            delivery.acknowledge(now, Holder::Token(receipt.token), &one)
+            delivery.acknowledge(now, Holder::Token(receipt.token), &one)?;
+            // Otherwise a failed record remains unfinished until its retry or its copy.
+            let has_failed = matches!(
+                outcome,
+                Outcome::Release(_) | Outcome::Fail(..) | Outcome::Reject(_)
+            );
+            Ok(has_failed && !delivery.has_unfinished(receipt.offset..receipt.offset + 1))
         };
         items.iter().map(apply).collect::<Vec<_>>()
     })?;
     let committed = commit.wait().await;
-    let result = |outcome: Result<(), NotHeld>| {
-        let depends_on_commit = matches!(outcome, Ok(()) | Err(NotHeld::Finished(_)));
+    let result = |outcome: Result<bool, NotHeld>| {
+        let depends_on_commit = matches!(outcome, Ok(_) | Err(NotHeld::Finished(_)));
         let error = committed.clone().err().filter(|_| depends_on_commit);
         let error = error.or_else(|| outcome.err().map(not_held));
         AcknowledgeResult {
+            is_dropped: outcome.ok().filter(|_| error.is_none()),
             error: error.map(|error| error.to_item()),
         }
     };

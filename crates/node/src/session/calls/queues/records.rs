@@ -114,6 +114,7 @@ pub(in crate::session::calls) async fn alter(
         .await?;
     let results = results.into_iter().map(|result| v1::AcknowledgeResult {
         error: result.err().map(|error| error.to_item()),
+        is_dropped: None,
     });
     Ok(v1::AlterQueueRecordsResponse {
         results: results.collect(),
