@@ -121,3 +121,18 @@ fn settings_that_a_store_does_not_use_are_warnings() {
             .then_some(())
     });
 }
+
+#[test]
+fn a_password_that_nothing_checks_is_a_warning() {
+    let broker = Broker::start();
+    broker
+        .run_with(
+            &["user", "create", "alice", "--password-stdin"],
+            "a long enough password\n",
+        )
+        .ok();
+    wait_for("the warning", || {
+        let health = broker.run(&["cluster", "health"]).out;
+        health.contains("passwords have no effect").then_some(())
+    });
+}

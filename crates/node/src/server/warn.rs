@@ -38,6 +38,8 @@ fn unused_restrictions(config: &BrokerConfig, metadata: &Frontend) -> Option<Str
     let what = match () {
         () if access.mode != AccessMode::Off => return None,
         () if !metadata.table().access().acls.is_empty() => "the ACLs have",
+        () if !metadata.table().access().users.is_empty() => "the users' passwords have",
+        () if access.token_keys_file.0.is_some() => "access.token_keys_file has",
         () if !access.open_metrics => "access.open_metrics = false has",
         () if access.open_groups.0 == Some(false) => "access.open_groups = false has",
         () => return None,
