@@ -538,7 +538,8 @@ impl Evidence {
                         _ if partition.is_one_behind() => "either is stuck on this record, or commits offsets that are one too low",
                         true => "has fetched them",
                         false if partition.was_skipped() => "was last seen to read at a later offset, perhaps after a seek",
-                        false => "was not seen to fetch them, so it is paused, blocked or unable to reach the leader",
+                        false if partition.committed.is_none() => "was not seen to fetch them. There is no committed offset, so check its auto.offset.reset, and whether it is paused, blocked or unable to reach the leader",
+                        false => "was not seen to fetch them, so it may be paused, blocked or unable to reach the leader",
                     };
                     format!("{}; client {:?} {guess}", lag(partition), self.members[owner].client_id)
                 }
