@@ -314,7 +314,7 @@ fn topic(info: &TopicInfo) -> metadata::MetadataResponseTopic {
             partition_index: entry.partition,
             leader_id: entry.leader_id.unwrap_or(-1),
             leader_epoch: entry.leader_epoch,
-            replica_nodes: entry.replicas.clone(),
+            replica_nodes: replicas(entry),
             isr_nodes: entry.in_sync.clone(),
             offline_replicas: entry.offline.clone(),
         });
@@ -325,6 +325,15 @@ fn topic(info: &TopicInfo) -> metadata::MetadataResponseTopic {
         partitions: partitions.collect(),
         ..metadata::MetadataResponseTopic::default()
     }
+}
+
+/// As in Kafka, the list includes the replicas that a move is adding.
+fn replicas(partition: &PartitionInfo) -> Vec<i32> {
+    let added = partition
+        .adding
+        .iter()
+        .filter(|id| !partition.replicas.contains(id));
+    partition.replicas.iter().chain(added).copied().collect()
 }
 
 fn leaderless(partition: &PartitionInfo) -> i16 {
@@ -429,7 +438,7 @@ pub(super) async fn topic_partitions(
                 partition_index: entry.partition,
                 leader_id: entry.leader_id.unwrap_or(-1),
                 leader_epoch: entry.leader_epoch,
-                replica_nodes: entry.replicas.clone(),
+                replica_nodes: replicas(entry),
                 isr_nodes: entry.in_sync.clone(),
                 offline_replicas: entry.offline.clone(),
                 // Only in-sync replicas can lead, so there is no separate list of eligible leaders.

@@ -161,6 +161,12 @@ const TIMESTAMP_BEFORE: &str = "message.timestamp.before.max.ms";
 const TIMESTAMP_DIFFERENCE: &str = "message.timestamp.difference.max.ms";
 const TIMESTAMP_LIMITS: [&str; 3] = [TIMESTAMP_AFTER, TIMESTAMP_BEFORE, TIMESTAMP_DIFFERENCE];
 
+/// The value that an unset key takes from another key of the topic.
+pub fn inherited<'a>(key: &str, config: &'a Explicit) -> Option<&'a String> {
+    let is_limit = [TIMESTAMP_AFTER, TIMESTAMP_BEFORE].contains(&key);
+    config.get(TIMESTAMP_DIFFERENCE).filter(|_| is_limit)
+}
+
 /// Keys accepted only for compatibility.
 const WITHOUT_EFFECT: &[&str] = &[
     "compression.gzip.level",

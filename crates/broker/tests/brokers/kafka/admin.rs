@@ -111,6 +111,16 @@ async fn value(kafka: &mut Client, key: &str) -> Option<String> {
 }
 
 #[tokio::test]
+async fn a_timestamp_limit_that_another_key_sets_is_shown() {
+    let (broker, mut kafka) = start().await;
+    broker
+        .topic("t", 1, &[("message.timestamp.difference.max.ms", "60000")])
+        .await;
+    let limit = value(&mut kafka, "message.timestamp.before.max.ms").await;
+    assert_eq!(limit.as_deref(), Some("60000"));
+}
+
+#[tokio::test]
 async fn configurations_are_shown_and_changed_as_tools_expect() {
     let (broker, mut kafka) = start().await;
     broker.topic("t", 1, &[]).await;

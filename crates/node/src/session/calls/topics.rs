@@ -10,7 +10,7 @@ use timberline_proto::v1::{
 };
 use timberline_state::metadata::plan::{self, NewTopic, PERSISTED_GENERATIONS_LEVEL};
 use timberline_state::metadata::table::{Topic, id_bytes};
-use timberline_state::topic::config::{KEYS, Key, is_compact_policy};
+use timberline_state::topic::config::{KEYS, Key, inherited, is_compact_policy};
 use timberline_state::topic::name::is_internal;
 use timberline_storage::OffsetBounds;
 use tokio::sync::oneshot;
@@ -377,22 +377,22 @@ fn partition_states(replicas: &LocalReplicas, handle: &TopicHandle) -> Vec<Parti
 }
 
 fn config_entries(metadata: &Frontend, topic: &Topic) -> Vec<ConfigEntry> {
-    let is_listed = |key: &&Key| key.shows_default() || topic.config.contains_key(key.name);
+    let value_of = |key: &Key| (topic.config.get(key.name)).or(inherited(key.name, &topic.config));
+    let is_listed = |key: &&Key| key.shows_default() || value_of(key).is_some();
     // During a move, writes need a majority of the old replicas, and later of the new ones.
     let counts = (topic.partitions.iter())
         .map(|partition| partition.target().len().max(partition.replicas.len()));
     let replicas = counts.max().unwrap_or(1);
     let entries = KEYS.iter().filter(is_listed).map(|key| {
         let default_value = key.reported(&key.default_value(&metadata.bounds.defaults), replicas);
-        let own = topic.config.get(key.name);
-        let source = if own.is_some() {
+        let source = if topic.config.contains_key(key.name) {
             ConfigSource::Topic
         } else {
             ConfigSource::Default
         };
         ConfigEntry {
             key: key.name.to_owned(),
-            value: key.reported(own.unwrap_or(&default_value), replicas),
+            value: key.reported(value_of(key).unwrap_or(&default_value), replicas),
             source: source.into(),
             default_value,
             documentation: key.documentation.to_owned(),
