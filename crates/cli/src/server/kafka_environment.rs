@@ -489,8 +489,9 @@ impl Translation {
         {
             return Err("KAFKA_ZOOKEEPER_CONNECT cannot form a cluster; list the brokers in KAFKA_CONTROLLER_QUORUM_VOTERS".to_owned());
         }
-        if voters.len() <= 1 && self.remaining.iter().any(needs_peers) {
-            self.warnings.push("a replication factor exceeds 1, but KAFKA_CONTROLLER_QUORUM_VOTERS lists no other broker; unless cluster.seeds does, this broker forms a cluster of its own".to_owned());
+        let lacks_voters = voters.is_empty() && (!roles.is_empty() || controller.is_some());
+        if lacks_voters || voters.len() <= 1 && self.remaining.iter().any(needs_peers) {
+            self.warnings.push("KAFKA_CONTROLLER_QUORUM_VOTERS lists no other broker; unless cluster.seeds does, this broker forms a cluster of its own".to_owned());
         }
         if voters.len() > 1 {
             let controller = controller

@@ -168,6 +168,7 @@ fn defaults_follow_the_image_and_doubtful_ones_are_reported() {
     for (variables, part) in [
         ("NODE_ID=1", "other containers cannot reach"),
         ("OFFSETS_TOPIC_REPLICATION_FACTOR=3", "a cluster of its own"),
+        ("PROCESS_ROLES=broker,controller", "a cluster of its own"),
         (
             "NODE_ID=1 CONTROLLER_QUORUM_VOTERS=1@a:9093 DEFAULT_REPLICATION_FACTOR=3 ALLOW_EVERYONE_IF_NO_ACL_FOUND=True",
             "a cluster of its own",
