@@ -16,8 +16,10 @@ use serde_json::json;
 use timberline_client::QueueRecord;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
+use tokio::signal::unix::SignalKind;
 
 use crate::failure::Failure;
+use crate::signals::listen;
 
 /// The only argument of the supervisor.
 const SUPERVISOR: &str = "--supervise-queue-commands";
@@ -39,6 +41,19 @@ pub(crate) fn supervise() -> Option<Result<(), Failure>> {
     std::env::args_os()
         .nth(1)
         .filter(|argument| argument == SUPERVISOR)?;
+    // Stopping the worker by name signals this process too, and the worker then still has commands.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .build();
+    let _ignored = runtime.as_ref().map(|runtime| {
+        let _context = runtime.enter();
+        [
+            SignalKind::terminate(),
+            SignalKind::interrupt(),
+            SignalKind::hangup(),
+        ]
+        .map(listen)
+    });
     let mut groups = HashSet::new();
     for line in io::stdin().lock().lines().map_while(Result::ok) {
         match line.parse::<i32>() {
@@ -194,7 +209,7 @@ impl Runner {
             group: child.id().map_or(0, |id| id as i32),
             has_succeeded: false,
         };
-        // The supervisor may have been stopped together with the worker, which finishes its commands.
+        // The supervisor may have been killed together with the worker, which finishes its commands.
         let _ = self.tell_supervisor(running.group);
         let input = child.stdin.take();
         let feed = async {
