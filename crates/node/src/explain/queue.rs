@@ -262,7 +262,13 @@ pub(crate) fn blocked_partition<'a>(
         |partition| match is(Cause::NoWorkers) || is(Cause::Retrying) {
             true => partition.retrying > 0,
             false => {
-                (is(Cause::KeyOrder) || is(Cause::UnfinishedLimit))
+                [
+                    Cause::KeyOrder,
+                    Cause::UnfinishedLimit,
+                    Cause::DeadLettersBlocked,
+                ]
+                .into_iter()
+                .any(is)
                     && partition.blocking_offset.is_some()
             }
         },

@@ -322,10 +322,17 @@ impl Page {
             };
             let (record, origin, offset) = letter;
             let topic: String = origin.topic.chars().take(249).collect();
-            self.response.stopped = format!(
-                "offset {offset} is no longer in partition {} of {topic:?}{cause}",
-                origin.partition
-            );
+            let is_read = |at: &v1::QueuePartition| at.topic_id == id_bytes(origin.topic_id);
+            let exists = session.node.directory.by_id(origin.topic_id).is_some();
+            self.response.stopped = match exists && !self.queue.partitions.iter().any(is_read) {
+                true => format!(
+                    "the queue no longer reads {topic:?}; add it again with `timberline queue create QUEUE --topic TOPIC --from end`"
+                ),
+                false => format!(
+                    "offset {offset} is no longer in partition {} of {topic:?}{cause}",
+                    origin.partition
+                ),
+            };
             self.end_before(record.offset);
             break;
         }
