@@ -1,10 +1,11 @@
 //! `timberline queue`: job queues with retries and dead letters.
 //!
 //! `settings` creates and configures queues, `show` lists and describes them, and `work` runs a
-//! worker with the help of `command`. `records` handles single records, and `redrive` dead letters. This
-//! module resets and deletes queues.
+//! worker with the help of `command` and `idle`. `records` handles single records, and `redrive` dead
+//! letters. This module resets and deletes queues.
 
 mod command;
+mod idle;
 mod records;
 mod redrive;
 mod settings;

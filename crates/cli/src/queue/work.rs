@@ -18,6 +18,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::command::Runner;
+use super::idle::IdleCheck;
 use super::{failure, topics_of, warn};
 use crate::complete::{queues, topics};
 use crate::connect::ClientArgs;
@@ -133,10 +134,15 @@ async fn execute(
     superseded: oneshot::Receiver<()>,
 ) -> Result<End, String> {
     let Some(runner) = runner else {
-        // Output that has begun cannot be taken back.
-        return print_value(record.value.clone().unwrap_or_default())
-            .await
-            .map(End::Exited);
+        // Output that has begun cannot be taken back, so it continues without the lock.
+        let renew = async {
+            record.keep_locked().await;
+            std::future::pending().await
+        };
+        return tokio::select! {
+            status = print_value(record.value.clone().unwrap_or_default()) => status.map(End::Exited),
+            never = renew => never,
+        };
     };
     tokio::select! {
         biased;
@@ -233,28 +239,6 @@ async fn unreachable(client: &Client) -> Failure {
     }
 }
 
-/// Checks that the queue could have delivered records, if it had any.
-async fn check_idle(client: &Client, args: &WorkArgs) -> Result<(), Failure> {
-    let queue = match client.admin().describe_queue(&args.queue).await {
-        Err(error) if error.reason() == Some(Reason::PermissionDenied) => return Ok(()),
-        queue => queue.map_err(|error| {
-            failure(error).while_doing("cannot tell whether the queue is empty")
-        })?,
-    };
-    let partitions = queue.partitions.into_iter();
-    for at in partitions.filter(|at| args.topics.is_empty() || args.topics.contains(&at.topic)) {
-        let is_paused = at.limit.as_deref() == Some("leader_change") && at.lag != Some(at.locked);
-        let pause = is_paused.then(|| "delivery is paused for a leader change".to_owned());
-        if let Some(cause) = at.error.map(|error| error.message).or(at.problem).or(pause) {
-            return Err(Failure::failed(format!(
-                "the queue may have more records in {}/{}: {cause}",
-                at.topic, at.partition
-            )));
-        }
-    }
-    Ok(())
-}
-
 impl Tally {
     fn add(&mut self, other: &Tally) {
         self.dropped += other.dropped;
@@ -293,11 +277,13 @@ async fn run(args: &WorkArgs, client: &Client, queue: &QueueConsumer) -> Result<
         (args.count.unwrap_or(u64::MAX), Ok(()), Tally::default());
     let mut unreachable = std::pin::pin!(unreachable(client));
     let (mut is_idle, mut is_interrupted) = (false, false);
+    let mut idle_check = IdleCheck::new(client.admin(), &args.queue, &args.topics);
     while result.is_ok() && !is_idle && !is_interrupted && (left > 0 || !running.is_empty()) {
         tokio::select! {
             record = queue.next(), if left > 0 && running.len() < args.concurrency.into() => match record {
                 Ok(record) => {
                     left -= 1;
+                    idle_check.reset();
                     // After a failover, this worker may get a record that it is still processing.
                     let (supersede, superseded) = oneshot::channel();
                     held.retain(|_, earlier| !earlier.is_closed());
@@ -307,7 +293,9 @@ async fn run(args: &WorkArgs, client: &Client, queue: &QueueConsumer) -> Result<
                 Err(error) => result = Err(failure(error)),
             },
             Some(done) = running.next() => result = done.map(|done| tally.add(&done)),
-            () = after(args.idle), if running.is_empty() => is_idle = true,
+            checked = async { after(args.idle).await; idle_check.is_drained().await }, if running.is_empty() => {
+                result = checked.map(|is_drained| is_idle = is_drained);
+            }
             failure = &mut unreachable => result = Err(failure),
             _ = signals.next() => is_interrupted = true,
         }
@@ -317,9 +305,6 @@ async fn run(args: &WorkArgs, client: &Client, queue: &QueueConsumer) -> Result<
             result = result.and(done.map(|done| tally.add(&done)));
         }
         result?;
-        if is_idle {
-            check_idle(client, args).await?;
-        }
         match args.idle.is_some() || args.count.is_some() {
             true => tally.result(),
             false => Ok(()),

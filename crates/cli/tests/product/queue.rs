@@ -428,6 +428,30 @@ fn a_drop_is_reported_according_to_the_settings_when_the_job_ends() {
 }
 
 #[test]
+fn a_short_idle_time_does_not_skip_ready_records() {
+    let broker = Broker::start();
+    queue(&broker, "create q --dead-letters dead").ok();
+    broker.run_with(&["produce", "q"], "a\nb\n").ok();
+    assert_eq!(queue(&broker, "work q --idle 1ms").ok().out, "a\nb\n");
+}
+
+#[test]
+fn a_redrive_names_a_topic_that_the_queue_no_longer_reads() {
+    let broker = Broker::start();
+    queue(&broker, "create q --topic a --topic b --dead-letters dead").ok();
+    broker.run_with(&["produce", "a"], "job\n").ok();
+    queue(&broker, "discard q --topic a --offset 0 --dead-letter").ok();
+    wait_for("the copy", || {
+        (describe(&broker, "q")["dead_lettered"] == 1).then_some(())
+    });
+    queue(&broker, "delete q --topic a --yes").ok();
+    queue(&broker, "redrive q").fails(1, &["no longer reads"]);
+    queue(&broker, "create q --topic a --from end").ok();
+    queue(&broker, "redrive q").ok();
+    assert_eq!(queue(&broker, "work q -n 1").ok().out, "job\n");
+}
+
+#[test]
 fn a_signal_does_not_hide_a_dropped_record() {
     let broker = Broker::start();
     create_without_dead_letters(&broker, "q --attempts 1");

@@ -1,0 +1,104 @@
+//! Decides whether a worker that receives nothing has drained its queue, for `queue work --idle`.
+
+use std::time::{Duration, Instant};
+
+use timberline_client::{Admin, QueuePartition, Reason, RecordFilter, RecordState};
+
+use super::failure;
+use crate::failure::Failure;
+
+/// How long a record may be ready without reaching the worker, before the worker fails.
+const READY_WAIT: Duration = Duration::from_secs(10);
+
+pub(super) struct IdleCheck<'a> {
+    admin: Admin,
+    queue: &'a str,
+    /// The worker's topics, or none if it reads all.
+    topics: &'a [String],
+    /// Since when records have been ready, without any arriving.
+    ready_since: Option<Instant>,
+}
+
+impl<'a> IdleCheck<'a> {
+    pub(super) fn new(admin: Admin, queue: &'a str, topics: &'a [String]) -> IdleCheck<'a> {
+        IdleCheck {
+            admin,
+            queue,
+            topics,
+            ready_since: None,
+        }
+    }
+
+    /// Notes that a record has arrived.
+    pub(super) fn reset(&mut self) {
+        self.ready_since = None;
+    }
+
+    /// Returns false if the worker should wait for a record that is ready. Cancel-safe.
+    ///
+    /// # Errors
+    /// A partition may have records that the worker cannot get.
+    pub(super) async fn is_drained(&mut self) -> Result<bool, Failure> {
+        let unknown = |error| failure(error).while_doing("cannot tell whether the queue is empty");
+        let queue = match self.admin.describe_queue(self.queue).await {
+            Err(error) if error.reason() == Some(Reason::PermissionDenied) => return Ok(true),
+            queue => queue.map_err(unknown)?,
+        };
+        let is_read =
+            |at: &QueuePartition| self.topics.is_empty() || self.topics.contains(&at.topic);
+        let partitions = Vec::from_iter(queue.partitions.into_iter().filter(is_read));
+        if let Some((at, cause)) = partitions.iter().find_map(|at| Some((at, obstacle(at)?))) {
+            return Err(undelivered(at, cause));
+        }
+        for at in &partitions {
+            if self.has_ready(at).await.map_err(unknown)? {
+                return match self.ready_since.get_or_insert_with(Instant::now).elapsed()
+                    < READY_WAIT
+                {
+                    true => Ok(false),
+                    false => Err(undelivered(
+                        at,
+                        "they are ready, but do not reach this worker; check its connection to the leader",
+                    )),
+                };
+            }
+        }
+        Ok(true)
+    }
+
+    /// The lag alone does not tell, because it may include markers and open transactions.
+    async fn has_ready(&self, at: &QueuePartition) -> timberline_client::Result<bool> {
+        let is_limited = at.limit.as_deref() == Some("locks");
+        if is_limited || at.lag <= Some(at.locked + at.retrying + at.dead_letters_pending) {
+            return Ok(false);
+        }
+        let mut filter = RecordFilter::default();
+        filter.state = Some(RecordState::Ready);
+        match self
+            .admin
+            .list_queue_records(self.queue, (&at.topic, at.partition), &filter, 1)
+            .await
+        {
+            // No worker has fetched from the partition yet.
+            Err(error) if error.reason() == Some(Reason::UnknownPartition) => Ok(true),
+            // An older broker cannot list records.
+            Err(error) if !error.is_retriable() => Ok(false),
+            listed => Ok(!listed?.is_empty()),
+        }
+    }
+}
+
+/// Why a partition cannot deliver the records that it may have.
+fn obstacle(at: &QueuePartition) -> Option<&str> {
+    let is_paused = at.limit.as_deref() == Some("leader_change") && at.lag != Some(at.locked);
+    let error = at.error.as_ref().map(|error| error.message.as_str());
+    (error.or(at.problem.as_deref()))
+        .or(is_paused.then_some("delivery is paused for a leader change"))
+}
+
+fn undelivered(at: &QueuePartition, cause: &str) -> Failure {
+    Failure::failed(format!(
+        "the queue may have more records in {}/{}: {cause}",
+        at.topic, at.partition
+    ))
+}
