@@ -200,7 +200,29 @@ pub(crate) async fn create(
     Ok(notes)
 }
 
-/// Applies changed source settings to the target and returns notes on unsupported ones.
+/// Changes or only validates settings in one request. Returns the reason if the target rejects them.
+async fn alter(
+    admin: &Admin,
+    name: &str,
+    settings: &[&Setting],
+    validate_only: bool,
+) -> Result<Option<String>, Error> {
+    if settings.is_empty() {
+        return Ok(None);
+    }
+    let changes = Vec::from_iter(
+        settings
+            .iter()
+            .map(|item| ConfigChange::set(&item.key, &item.value)),
+    );
+    match admin.alter_config(name, &changes, validate_only).await {
+        Err(error) if error.is_retriable() => Err(error),
+        altered => Ok(altered.err().map(|error| bare_message(&error))),
+    }
+}
+
+/// Applies changed source settings to the target and returns notes on unsupported ones. They are
+/// applied together, because a new policy with the old limits could delete records.
 ///
 /// # Errors
 /// Only retriable errors.
@@ -210,7 +232,7 @@ pub(crate) async fn change(
     before: &[Setting],
     now: &[Setting],
 ) -> Result<Vec<String>, Error> {
-    let mut notes = Vec::new();
+    let (mut notes, mut changed) = (Vec::new(), Vec::new());
     for item in now {
         let known = before.iter().find(|known| known.key == item.key);
         let counts = item.is_relevant() || known.is_some_and(Setting::is_relevant);
@@ -221,12 +243,28 @@ pub(crate) async fn change(
             notes.push(item.not_preserved_note(TIMESTAMP_TYPE_NOTE));
             continue;
         }
-        let change = ConfigChange::set(&item.key, &item.value);
-        match admin.alter_config(name, &[change], false).await {
-            Ok(_) => {}
-            Err(error) if error.is_retriable() => return Err(error),
-            Err(error) => notes.push(item.not_preserved_note(&bare_message(&error))),
+        changed.push(item);
+    }
+    if alter(admin, name, &changed, false).await?.is_none() {
+        return Ok(notes);
+    }
+    let (mut accepted, mut lacks_limit) = (Vec::new(), false);
+    changed.sort_by_key(|item| item.key == CLEANUP);
+    for item in changed {
+        let rejection = match item.key == CLEANUP && lacks_limit {
+            true => Some("the target has rejected a retention limit that belongs to it".to_owned()),
+            false => alter(admin, name, &[item], true).await?,
+        };
+        match rejection {
+            Some(reason) => {
+                lacks_limit |= item.key.starts_with("retention.");
+                notes.push(item.not_preserved_note(&reason));
+            }
+            None => accepted.push(item),
         }
+    }
+    if let Some(reason) = alter(admin, name, &accepted, false).await? {
+        notes.extend(accepted.iter().map(|item| item.not_preserved_note(&reason)));
     }
     Ok(notes)
 }

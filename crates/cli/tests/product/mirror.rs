@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use rustix::process::Signal;
 use timberline_client::{Client, ClientOptions};
 use timberline_mirror::{Mirror, Options};
 use timberline_workload::BrokerAddresses;
 use tokio::runtime::Runtime;
 
-use crate::harness::{Broker, random, run, wait_for};
+use crate::harness::{Broker, finish, random, run, signal, spawn, wait_for};
 use crate::tls::Certificates;
 
 /// Starts a source broker and returns it with its Kafka listener address.
@@ -380,4 +381,31 @@ fn records_that_the_target_would_expire_earlier_are_reported() {
         .ok();
     let ran = target.run(&["mirror", "--from", &address, "--until-end"]);
     assert!((ran.out + &ran.err).contains("has a future timestamp"));
+}
+
+#[test]
+fn a_new_policy_reaches_the_target_together_with_its_limits() {
+    let ((source, address), dir) = (source(), tempfile::tempdir().unwrap());
+    let trail = dir.path().join("audit");
+    let target = Broker::start_with(&["--set", &format!("access.audit_file={}", trail.display())]);
+    source
+        .run(&["topic", "create", "t", "-c", "cleanup.policy=compact"])
+        .ok();
+    produce(&source, "t", 0..1);
+    let mirror = spawn(target.command(["mirror", "--from", &address]));
+    wait_for("the copy", || (length(&target, "t") == 1).then_some(()));
+    let change = ["--set", "cleanup.policy=delete", "--set", "retention.ms=-1"];
+    source
+        .run(&[&["topic", "config", "t"], &change[..]].concat())
+        .ok();
+    let line = wait_for("the new policy", || {
+        let trail = std::fs::read_to_string(&trail).unwrap();
+        trail
+            .lines()
+            .find(|line| line.contains("AlterConfig") && line.contains("delete"))
+            .map(str::to_owned)
+    });
+    signal(mirror.id(), Signal::TERM);
+    finish(mirror);
+    assert!(line.contains("retention.ms"), "{line}");
 }
