@@ -69,7 +69,7 @@ pub(super) fn translate(
     translation.reject_security()?;
     translation.equivalents()?;
     translation.cleanup_policy();
-    translation.legacy_listener();
+    translation.legacy_listener()?;
     let has_zookeeper = translation.remaining.contains_key("zookeeper.connect");
     let controller = translation.listeners(is_bitnami)?;
     translation.cluster(controller)?;
@@ -271,19 +271,21 @@ impl Translation {
     }
 
     /// Converts the host and port settings that preceded listeners.
-    fn legacy_listener(&mut self) {
+    fn legacy_listener(&mut self) -> Result<(), String> {
         if self.remaining.contains_key("advertised.listeners") {
-            return;
+            return Ok(());
         }
         let Some(host) = self.take("advertised.host.name") else {
-            return;
+            return Ok(());
         };
-        let mut port = |setting| {
-            self.take(setting)
-                .and_then(|port| port.value.parse::<u16>().ok())
+        let mut port = |setting, default: u16| match self.take(setting) {
+            // Kubernetes and Docker's links set KAFKA_PORT to a URL.
+            Some(port) if !port.value.contains("://") => (port.value.parse())
+                .map_err(|_| format!("{}: `{}` is not a port", port.name, port.value)),
+            _ => Ok(default),
         };
-        let own = port("port").unwrap_or(9092);
-        let public = format!("{}:{}", host.value, port("advertised.port").unwrap_or(own));
+        let own = port("port", 9092)?;
+        let public = format!("{}:{}", host.value, port("advertised.port", own)?);
         for (setting, address) in [
             ("listeners", format!(":{own}")),
             ("advertised.listeners", public),
@@ -294,6 +296,7 @@ impl Translation {
             };
             self.remaining.entry(setting.to_owned()).or_insert(variable);
         }
+        Ok(())
     }
 
     /// Translates the client listeners and returns the controller's.

@@ -146,6 +146,7 @@ fn errors_name_the_variable() {
         "NUM_PARTITIONS=1 CFG_NUM_PARTITIONS=2",
         "LOG_RETENTION_MS=soon",
         "NODE_ID=one",
+        "ADVERTISED_PORT=290920 ADVERTISED_HOST_NAME=h",
         "ZOOKEEPER_CONNECT=z DEFAULT_REPLICATION_FACTOR=3",
         "PROCESS_ROLES=controller",
         "LISTENERS=localhost:9092",
