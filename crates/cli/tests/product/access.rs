@@ -406,13 +406,10 @@ fn a_queue_needs_permissions_for_its_group_its_topic_and_its_dead_letters() {
     );
 
     // A user without rights to the settings does not learn the dead-letter topic's name.
-    for command in [
-        "topic create layoffs",
-        "queue configure jobs --set errors.deadletterqueue.topic.name=layoffs",
-        "topic delete layoffs --yes",
-        "produce jobs",
-        work,
-    ] {
+    admin("topic create layoffs");
+    let replace = "queue configure jobs --set errors.deadletterqueue.topic.name=layoffs";
+    run_as(("admin", ""), replace).fails(0, &["have not been redriven"]);
+    for command in ["topic delete layoffs --yes", "produce jobs", work] {
         admin(command);
     }
     wait_for("the copy fails", || {
