@@ -59,6 +59,8 @@ pub(super) async fn forward(share: &SharePartition, access: &AccessControl) -> I
     loop {
         let step = share.inner.lock().delivery.dead_letter_step();
         let Some(step) = step else {
+            // The records that could not be copied may have been discarded.
+            share.inner.lock().copy_problem = None;
             share.forwarder.notified().await;
             continue;
         };
