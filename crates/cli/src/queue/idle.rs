@@ -52,6 +52,10 @@ impl<'a> IdleCheck<'a> {
         }
         for at in &partitions {
             if self.has_ready(at).await.map_err(unknown)? {
+                // Other workers hold all locks, for as long as their jobs take.
+                if at.limit.as_deref() == Some("locks") {
+                    self.reset();
+                }
                 return match self.ready_since.get_or_insert_with(Instant::now).elapsed()
                     < READY_WAIT
                 {
@@ -68,8 +72,7 @@ impl<'a> IdleCheck<'a> {
 
     /// The lag alone does not tell, because it may include markers and open transactions.
     async fn has_ready(&self, at: &QueuePartition) -> timberline_client::Result<bool> {
-        let is_limited = at.limit.as_deref() == Some("locks");
-        if is_limited || at.lag <= Some(at.locked + at.retrying + at.dead_letters_pending) {
+        if at.lag <= Some(at.locked + at.retrying + at.dead_letters_pending) {
             return Ok(false);
         }
         let mut filter = RecordFilter::default();

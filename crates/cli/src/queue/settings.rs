@@ -194,12 +194,14 @@ fn warn_of_loop(queue: &QueueSummary) {
     }
 }
 
-/// Warns of a dead-letter loop as soon as a worker has given the new queue its topics.
-pub(super) async fn warn_of_loop_once_created(admin: Admin, queue: String) {
+/// Warns of a dead-letter loop as soon as a worker has added its topics to the queue.
+pub(super) async fn warn_of_loop_with_topics(admin: Admin, queue: String, topics: Vec<String>) {
     let deadline = Instant::now() + LEADER_WAIT;
     while Instant::now() < deadline {
         match summary_of(&admin, &queue).await {
-            Some(summary) if !summary.topics.is_empty() => return warn_of_loop(&summary),
+            Some(summary) if topics.iter().all(|topic| summary.topics.contains(topic)) => {
+                return warn_of_loop(&summary);
+            }
             _ => tokio::time::sleep(RETRY_INTERVAL).await,
         }
     }
@@ -381,7 +383,9 @@ pub(super) async fn configure(args: ConfigureArgs) -> Result<(), Failure> {
     let described = admin.describe_queue(queue).await;
     let created = args.settings.apply(&admin, queue, &args.unset).await?;
     let entries = admin.describe_queue_config(queue).await?;
-    if dead_letter_topic(&before) != dead_letter_topic(&entries) {
+    if args.settings.dead_letters.is_some()
+        || dead_letter_topic(&before) != dead_letter_topic(&entries)
+    {
         warn_of_failures(&admin, queue, &entries).await;
         let awaiting = described
             .as_ref()

@@ -250,6 +250,8 @@ pub(super) async fn describe(args: DescribeArgs) -> Result<(), Failure> {
                 ""
             };
             rows.push(("to redrive", format!("{bound}{count}")));
+        } else if queue.awaiting_redrive.is_none() && value["dead_lettered"] != 0 {
+            rows.push(("to redrive", "unknown".to_owned()));
         }
         let mut text = format!("{}\n{}", key_values(&rows), partition_table(&queue));
         if args.common.output.is_wide() && !queue.members.is_empty() {

@@ -337,11 +337,17 @@ pub(super) async fn work(args: WorkArgs) -> Result<(), Failure> {
         && let Err(error) = admin.describe_queue(&args.queue).await
         && error.reason() == Some(Reason::UnknownGroup)
     {
-        let queue = args.queue.clone();
+        let queue = &args.queue;
         warn(&format!(
             "creating queue {queue}, which does not exist; it drops failed records unless `queue configure` has given it --dead-letters"
         ));
-        tokio::spawn(super::settings::warn_of_loop_once_created(admin, queue));
+    }
+    if !args.topics.is_empty() {
+        tokio::spawn(super::settings::warn_of_loop_with_topics(
+            admin,
+            args.queue.clone(),
+            topics.clone(),
+        ));
     }
     let queue = client
         .queue_consumer(QueueOptions::new(&args.queue, "").topics(topics))

@@ -237,9 +237,7 @@ fn explain_names_the_record_that_blocks_a_key_and_its_command_frees_it() {
     let finding = wait_for("the diagnosis", || {
         let explained = broker.run(&["group", "explain", "q", "--max-delay", "1ms", "-o", "json"]);
         let finding = explained.json()["findings"][0].clone();
-        finding
-            .to_string()
-            .contains("blocks the key")
+        (finding["cause"] == "key_order" && finding.to_string().contains("blocks the key"))
             .then_some(finding)
     });
     queue(&broker, "discard q --offset 1").fails(2, &["--yes"]);
@@ -449,6 +447,23 @@ fn a_redrive_names_a_topic_that_the_queue_no_longer_reads() {
     queue(&broker, "create q --topic a --from end").ok();
     queue(&broker, "redrive q").ok();
     assert_eq!(queue(&broker, "work q -n 1").ok().out, "job\n");
+}
+
+#[test]
+fn a_failed_copy_is_forgotten_when_its_record_is_discarded() {
+    let broker = Broker::start();
+    queue(&broker, "create q --dead-letters dead").ok();
+    broker.run(&["topic", "delete", "dead", "--yes"]).ok();
+    broker.run_with(&["produce", "q"], "job\n").ok();
+    queue(&broker, "discard q --offset 0 --dead-letter").ok();
+    let is_stuck = || {
+        queue(&broker, "describe q -o json")
+            .out
+            .contains("cannot copy")
+    };
+    wait_for("the failure", || is_stuck().then_some(()));
+    queue(&broker, "discard q --offset 0 --yes").ok();
+    wait_for("its end", || (!is_stuck()).then_some(()));
 }
 
 #[test]

@@ -252,27 +252,23 @@ pub(crate) fn blocked_partition<'a>(
     queue: &'a DescribeQueueResponse,
     finding: &GroupFinding,
 ) -> Option<&'a QueuePartition> {
-    let is = |cause: Cause| finding.cause == cause.text().0;
     let mut affected = finding.partitions.iter().filter_map(|affected| {
         let mut partitions = queue.partitions.iter();
         partitions.find(|at| at.topic == affected.topic && at.partition == affected.partition)
     });
-    // Without workers, the leader may not have loaded the keys.
-    affected.find(
-        |partition| match is(Cause::NoWorkers) || is(Cause::Retrying) {
-            true => partition.retrying > 0,
-            false => {
-                [
-                    Cause::KeyOrder,
-                    Cause::UnfinishedLimit,
-                    Cause::DeadLettersBlocked,
-                ]
-                .into_iter()
-                .any(is)
-                    && partition.blocking_offset.is_some()
-            }
-        },
-    )
+    // A locked record blocks its key in any busy queue. Without workers, the leader may not have
+    // loaded the keys.
+    affected.find(|at| {
+        at.error.is_none()
+            && (at.retrying + at.dead_letters_pending > 0
+                || is_about_keys(finding) && at.blocking_offset.is_some())
+    })
+}
+
+/// Whether freeing a blocked key is the remedy for a finding.
+fn is_about_keys(finding: &GroupFinding) -> bool {
+    let causes = [Cause::KeyOrder, Cause::UnfinishedLimit, Cause::Retrying];
+    causes.iter().any(|cause| finding.cause == cause.text().0)
 }
 
 /// Names the record that blocks a key, and the command that frees the key. `record` is absent if the
@@ -318,14 +314,12 @@ pub(crate) fn add_blocking_record(
         "Offset {offset} of {topic}/{number} blocks {key}.{state}"
     ));
     if let Some((subcommand, flag, advice)) = remedy {
-        finding.advice = match finding.cause == Cause::NoWorkers.text().0 {
-            true => format!(
-                "{} The key stays blocked until that record finishes. {advice}",
-                finding.advice
-            ),
-            false => advice.to_owned(),
-        };
-        finding.command = command(subcommand, group, &format!("{position}{flag}"));
+        let command = command(subcommand, group, &format!("{position}{flag}"));
+        if is_about_keys(finding) {
+            (finding.advice, finding.command) = (advice.to_owned(), command);
+        } else if record.state() == QueueRecordState::Retrying {
+            finding.advice += &format!(" To free the blocked key, run `{command}`.");
+        }
     }
 }
 
@@ -432,6 +426,11 @@ pub(crate) fn diagnose_queue(
         gaps.push(format!(
             "Dead letters that await a redrive: {bound}{count}."
         ));
+    } else if queue.awaiting_redrive.is_none() && totals().any(|totals| totals.dead_lettered > 0) {
+        gaps.push(
+            "It is unknown how many dead letters await a redrive; check the dead-letter topic."
+                .to_owned(),
+        );
     }
     ExplainGroupResponse {
         status: status.to_owned(),
