@@ -406,8 +406,8 @@ pub(in crate::kafka) async fn list(
     Ok(response)
 }
 
-/// Reads a value as Kafka does: without spaces around it or its items, without repeated items, and with any negative
-/// `retention.bytes` as unlimited.
+/// Reads a value as Kafka does: without spaces around it or its items, without repeated items, and
+/// with any negative `retention.bytes` as unlimited.
 pub(super) fn normalized(key: &str, value: &str) -> String {
     match key {
         "retention.bytes" if value.trim().parse().is_ok_and(|bytes: i64| bytes < 0) => {
@@ -590,7 +590,7 @@ pub(in crate::kafka) async fn alter_incrementally(
 mod tests {
     use super::*;
 
-    /// The expected results are those of Kafka 4.3.1.
+    /// Kafka 4.3.1 reports these types, and accepts a list with repeated items.
     #[test]
     fn types_and_lists_are_as_in_kafka() {
         for (key, expected) in [
