@@ -245,21 +245,25 @@ pub(crate) async fn change(
         }
         changed.push(item);
     }
-    if alter(admin, name, &changed, false).await?.is_none() {
+    if changed.is_empty() {
         return Ok(notes);
     }
-    let (mut accepted, mut lacks_limit) = (Vec::new(), false);
-    changed.sort_by_key(|item| item.key == CLEANUP);
+    let mut rejections = BTreeMap::new();
+    if alter(admin, name, &changed, true).await?.is_some() {
+        for item in &changed {
+            let rejection = alter(admin, name, &[item], true).await?;
+            rejections.extend(rejection.map(|reason| (item.key.as_str(), reason)));
+        }
+    }
+    let target = match admin.describe_config(name).await {
+        Err(error) if error.is_retriable() => return Err(error),
+        described => described.unwrap_or_default(),
+    };
+    withhold_harmful(&changed, now, &target, &mut rejections);
+    let mut accepted = Vec::new();
     for item in changed {
-        let rejection = match item.key == CLEANUP && lacks_limit {
-            true => Some("the target has rejected a retention limit that belongs to it".to_owned()),
-            false => alter(admin, name, &[item], true).await?,
-        };
-        match rejection {
-            Some(reason) => {
-                lacks_limit |= item.key.starts_with("retention.");
-                notes.push(item.not_preserved_note(&reason));
-            }
+        match rejections.get(item.key.as_str()) {
+            Some(reason) => notes.push(item.not_preserved_note(reason)),
             None => accepted.push(item),
         }
     }
@@ -267,6 +271,39 @@ pub(crate) async fn change(
         notes.extend(accepted.iter().map(|item| item.not_preserved_note(&reason)));
     }
     Ok(notes)
+}
+
+/// Adds to `rejections` the valid changes that would make the target delete records that the source
+/// keeps: a policy without its limits, and a lower limit without its policy.
+fn withhold_harmful<'a>(
+    changed: &[&'a Setting],
+    source: &[Setting],
+    target: &[ConfigEntry],
+    rejections: &mut BTreeMap<&'a str, String>,
+) {
+    let is_limit = |key: &str| key.starts_with("retention.");
+    let in_target = |key: &str| {
+        let entry = target.iter().find(|entry| entry.key == key);
+        entry.map(|entry| entry.value.as_str())
+    };
+    let deletes = |policy: Option<&str>| policy.is_none_or(|policy| policy.contains(DELETE));
+    let source_deletes = deletes(value_of(source, CLEANUP));
+    let changes_policy = changed.iter().any(|item| item.key == CLEANUP);
+    if changes_policy && source_deletes && rejections.keys().any(|key| is_limit(key)) {
+        let reason = "the target has rejected a retention limit that belongs to it";
+        rejections.entry(CLEANUP).or_insert(reason.to_owned());
+    }
+    let gets_policy = changes_policy && !rejections.contains_key(CLEANUP);
+    if source_deletes || gets_policy || !deletes(in_target(CLEANUP)) {
+        return;
+    }
+    let limit = |text: &str| text.parse::<u64>().unwrap_or(u64::MAX);
+    for item in changed.iter().filter(|item| is_limit(&item.key)) {
+        if limit(&item.value) < in_target(&item.key).map_or(u64::MAX, limit) {
+            let reason = "the source only compacts the topic, but the target would delete records";
+            rejections.entry(&item.key).or_insert(reason.to_owned());
+        }
+    }
 }
 
 /// Returns the note for a compacted source topic when the target's feature level is too low for
@@ -455,6 +492,42 @@ mod tests {
                 setting("delete.retention.ms", "86400001", Origin::Brokers),
             ];
             assert_eq!(shorter_defaults(&source, &[]).len(), count, "{policy}");
+        }
+    }
+
+    #[test]
+    fn a_change_that_deletes_records_without_its_counterpart_is_withheld() {
+        const MS: &str = "retention.ms";
+        // The source's policy and limit, the changed keys, the target's policy, and the keys that are
+        // not applied, of which the target has rejected the first `rejected`.
+        for (policy, ms, keys, in_target, rejected, expected) in [
+            (
+                COMPACT,
+                "5",
+                &[CLEANUP, MS][..],
+                DELETE,
+                1,
+                &[CLEANUP, MS][..],
+            ),
+            (COMPACT, "5", &[MS], DELETE, 0, &[MS]),
+            (COMPACT, "-1", &[CLEANUP, MS], DELETE, 1, &[CLEANUP]),
+            (COMPACT, "5", &[CLEANUP, MS], DELETE, 0, &[]),
+            (COMPACT, "5", &[CLEANUP, MS], DELETE, 1, &[MS]),
+            (COMPACT, "5", &[MS], COMPACT, 0, &[]),
+            (DELETE, "5", &[MS], DELETE, 0, &[]),
+            (DELETE, "5", &[CLEANUP, MS], COMPACT, 1, &[MS, CLEANUP]),
+        ] {
+            let source = [(CLEANUP, policy), (MS, ms)];
+            let source = source.map(|(key, value)| setting(key, value, Origin::Topic));
+            let changed = Vec::from_iter(source.iter().filter(|item| keys.contains(&&*item.key)));
+            let target = [entry(CLEANUP, in_target), entry(MS, "1000")];
+            let rejected = expected[..rejected].iter();
+            let mut rejections = rejected.map(|key| (*key, String::new())).collect();
+            withhold_harmful(&changed, &source, &target, &mut rejections);
+            let mut expected = expected.to_vec();
+            expected.sort_unstable();
+            let withheld = Vec::from_iter(rejections.into_keys());
+            assert_eq!(withheld, expected, "{policy} {ms} {keys:?} {in_target}");
         }
     }
 
