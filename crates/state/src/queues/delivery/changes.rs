@@ -25,11 +25,11 @@ pub(super) enum Change {
         until_ms: u64,
         at_ms: i64,
     },
-    /// The records stay locked. With the remaining time, and the expiry in cluster time.
+    /// The records stay locked. With the lock's full duration, and the expiry in cluster time.
     Locked {
         failures: u16,
         token: u64,
-        left_ms: u32,
+        duration_ms: u32,
         at_ms: i64,
     },
     /// With the attempts and the reason.
@@ -266,11 +266,11 @@ impl Delivery {
                 Change::Locked {
                     failures,
                     token,
-                    left_ms,
+                    duration_ms,
                     at_ms,
                 } => {
                     (stored.deliveries, stored.lock_token) = ((*failures).into(), Some(*token));
-                    (stored.delay_ms, stored.retry_at_ms) = (*left_ms, *at_ms);
+                    (stored.delay_ms, stored.retry_at_ms) = (*duration_ms, *at_ms);
                 }
                 Change::Dead(attempts, reason) => {
                     stored.set_state(DeliveryState::Dead);

@@ -240,7 +240,7 @@ impl Delivery {
         let change = Change::Locked {
             failures: lock.attempt - 1,
             token: lock.token,
-            left_ms,
+            duration_ms: lock.duration_ms.max(left_ms),
             at_ms: now.wall_ms.saturating_add(left_ms.into()),
         };
         self.changes.push(range, change, false);

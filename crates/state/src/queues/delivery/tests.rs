@@ -526,6 +526,23 @@ fn a_stored_lock_works_at_the_next_leader_and_its_expiry_costs_no_attempt() {
 }
 
 #[test]
+fn a_stored_lock_is_renewed_for_its_full_duration() {
+    let mut queue = Queue::new(1, &[]);
+    queue.fetch(1, 1);
+    queue.advance(LOCK_MS - 1_000);
+    queue.delivery.store_locks(queue.now, |_| true);
+    queue.commit();
+    queue.change_leader();
+    (queue.delivery).configure(settings(&[("share.record.lock.duration.ms", "5000")]));
+    let renew = [(0..1, Outcome::Renew)];
+    (queue.delivery)
+        .acknowledge(queue.now, Holder::Token(0), &renew)
+        .unwrap();
+    queue.advance(LOCK_MS - 1);
+    assert_eq!(queue.delivery.locked(), 1);
+}
+
+#[test]
 fn a_reopened_record_waits_for_a_stored_lock_of_its_key() {
     let mut queue = Queue::new(2, &[("share.ordering", "key")]);
     queue.log.keys = 1;
