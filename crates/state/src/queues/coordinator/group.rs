@@ -166,11 +166,7 @@ impl Group {
     }
 
     pub(super) fn has_locks(&self, now: Now) -> bool {
-        let mut reported = self
-            .partitions
-            .values()
-            .filter_map(|stored| stored.status(now));
-        reported.any(|status| status.locked > 0)
+        (self.partitions.values()).any(|stored| stored.locked(now) > 0)
     }
 
     pub(super) fn reads(&self, topic: TopicId) -> bool {

@@ -189,6 +189,13 @@ impl Stored {
         (now.mono_ms < at_ms + STATUS_AGE_MS_MAX).then_some(status)
     }
 
+    /// The number of locked records. A stored lock is valid even if no leader has loaded it.
+    pub(super) fn locked(&self, now: Now) -> i64 {
+        let is_locked = |state: &State| matches!(state, State::Retry { at_ms, lock: Some(_), .. } if *at_ms > now.wall_ms);
+        let reported = self.status(now).map_or(0, |status| status.locked);
+        reported.max(self.sum(ALL, is_locked))
+    }
+
     pub(super) fn describe(&self, now: Now) -> v1::QueuePartition {
         let status = self.status(now).cloned().unwrap_or_default();
         let is_retrying = |state: &State| matches!(state, State::Retry { at_ms, lock: None, .. } if *at_ms > now.wall_ms);
@@ -197,7 +204,7 @@ impl Stored {
             partition: self.header.partition,
             start_offset: self.header.start_offset,
             finished_ahead: self.sum(ALL, |state| *state == State::Finished),
-            locked: status.locked,
+            locked: self.locked(now),
             retrying: self.sum(ALL, is_retrying),
             dead_letters_pending: self.dead,
             totals: Some(self.header.totals.unwrap_or_default()),

@@ -163,6 +163,21 @@ fn a_reset_waits_for_members_and_locks_and_then_fences_the_leader() {
 }
 
 #[test]
+fn a_stored_lock_counts_until_it_expires_without_a_leader() {
+    let mut coordinator = Coordinator::new();
+    coordinator.load(1, 1);
+    let mut lock = range(0, 2, DeliveryState::Available);
+    (lock.lock_token, lock.retry_at_ms, lock.delay_ms) = (Some(9), 30_000, 30_000);
+    coordinator.write(1, 1, &[lock], 2);
+    let mut successor = Coordinator::replaying(&coordinator.log);
+    successor.wait(29_999);
+    assert_eq!(successor.describe().unwrap().partitions[0].locked, 2);
+    assert_eq!(reason(&successor.reset(3)), Some(Reason::GroupNotEmpty));
+    successor.wait(1);
+    assert_eq!(reason(&successor.reset(3)), None);
+}
+
+#[test]
 fn lost_records_of_the_log_cause_redelivery() {
     let mut coordinator = Coordinator::new();
     coordinator.load(1, 1);
