@@ -204,7 +204,10 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
         }
     };
     let outcomes = admin.reset_queue(&args.queue, &targets, args.dry_run).await;
-    print_reset(args.common.output, outcomes.map_err(failure)?, args.dry_run)
+    let outcomes = outcomes.map_err(failure)?;
+    // A reset can add a topic to the queue.
+    settings::check_for_loop(&admin, &args.queue).await;
+    print_reset(args.common.output, outcomes, args.dry_run)
 }
 
 async fn delete(args: DeleteArgs) -> Result<(), Failure> {

@@ -177,6 +177,11 @@ async fn warn_of_failures(admin: &Admin, queue: &str, entries: &[ConfigEntry]) {
             "queue {queue} drops records that are rejected or run out of attempts; keep them with --dead-letters TOPIC"
         ));
     }
+    check_for_loop(admin, queue).await;
+}
+
+/// Warns if the queue's dead letters return to it.
+pub(super) async fn check_for_loop(admin: &Admin, queue: &str) {
     summary_of(admin, queue).await.inspect(warn_of_loop);
 }
 

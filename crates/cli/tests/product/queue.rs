@@ -252,6 +252,24 @@ fn explain_names_the_record_that_blocks_a_key_and_its_command_frees_it() {
 }
 
 #[test]
+fn a_blocked_key_is_named_although_another_partition_has_more_lag() {
+    let broker = Broker::start();
+    broker.run(&["topic", "create", "q", "-p", "2"]).ok();
+    let create = "create q --order key --backoff 1h --dead-letters dead";
+    queue(&broker, create).ok();
+    for (partition, records) in [("0", "a:1\nb:1\nc:1\n"), ("1", "k:1\nk:2\n")] {
+        let produce = ["produce", "q", "--key-separator", ":"];
+        let produce = [&produce[..], &["--partition", partition]].concat();
+        broker.run_with(&produce, records).ok();
+    }
+    queue(&broker, "work q -q -n 4 -- false").ok();
+    wait_for("the blocking record", || {
+        let explained = broker.run(&["group", "explain", "q", "--max-delay", "1ms"]);
+        (explained.out.contains("Offset 0 of q/1 blocks")).then_some(())
+    });
+}
+
+#[test]
 fn a_selective_redrive_leaves_the_other_dead_letters_for_later() {
     let broker = Broker::start();
     queue(&broker, "create q --dead-letters dead").ok();
@@ -317,6 +335,7 @@ fn drops_and_dead_letter_loops_are_not_silent() {
             .out
             .contains("circulate")
     );
+    queue(&broker, "reset b --to beginning").fails(0, &["circulates"]);
 }
 
 #[test]

@@ -21,7 +21,7 @@ use timberline_state::groups::core::events::Change;
 
 use self::causes::Cause;
 pub(crate) use self::partition::PartitionEvidence;
-pub(crate) use self::queue::{add_blocking_record, blocked_partition, diagnose_queue};
+pub(crate) use self::queue::{add_blocking_record, blocked_partitions, diagnose_queue};
 use crate::base::activity::{Event, FailedCommit, Rejection};
 
 /// Younger transactions are part of normal operation.

@@ -247,22 +247,25 @@ fn finding(
     }
 }
 
-/// The partition with the most lag in which a blocked key may contribute to a finding.
-pub(crate) fn blocked_partition<'a>(
+/// The partitions in which a blocked key may contribute to a finding. Those whose leader has reported
+/// one come first, and then those with the most lag.
+pub(crate) fn blocked_partitions<'a>(
     queue: &'a DescribeQueueResponse,
     finding: &GroupFinding,
-) -> Option<&'a QueuePartition> {
-    let mut affected = finding.partitions.iter().filter_map(|affected| {
+) -> Vec<&'a QueuePartition> {
+    let affected = finding.partitions.iter().filter_map(|affected| {
         let mut partitions = queue.partitions.iter();
         partitions.find(|at| at.topic == affected.topic && at.partition == affected.partition)
     });
     // A locked record blocks its key in any busy queue. Without workers, the leader may not have
     // loaded the keys.
-    affected.find(|at| {
+    let mut candidates = Vec::from_iter(affected.filter(|at| {
         at.error.is_none()
             && (at.retrying + at.dead_letters_pending > 0
                 || is_about_keys(finding) && at.blocking_offset.is_some())
-    })
+    }));
+    candidates.sort_by_key(|at| at.blocking_offset.is_none());
+    candidates
 }
 
 /// Whether freeing a blocked key is the remedy for a finding.

@@ -83,19 +83,19 @@ pub(super) async fn explain_queue(
         explanation.summary += " Only the topics that you may describe were examined.";
     }
     for finding in &mut explanation.findings {
-        let Some(partition) = explain::blocked_partition(&queue, finding) else {
-            continue;
+        let first = |partition, offset, state| {
+            unfinished_record(session, &queue.group_id, partition, offset, state)
         };
-        let first =
-            |offset, state| unfinished_record(session, &queue.group_id, partition, offset, state);
-        let blocking = match partition.blocking_offset {
-            None => first(0, QueueRecordState::Blocked)
-                .await
-                .and_then(|record| record.blocked_by),
-            known => known,
-        };
-        if let Some(offset) = blocking {
-            let record = first(offset, QueueRecordState::Unspecified).await;
+        let candidates = explain::blocked_partitions(&queue, finding);
+        let blocking = join_all(candidates.into_iter().map(|partition| async move {
+            let offset = match partition.blocking_offset {
+                None => (first(partition, 0, QueueRecordState::Blocked).await?).blocked_by,
+                known => known,
+            };
+            Some((partition, offset?))
+        }));
+        if let Some((partition, offset)) = blocking.await.into_iter().flatten().next() {
+            let record = first(partition, offset, QueueRecordState::Unspecified).await;
             explain::add_blocking_record(finding, &queue.group_id, (partition, offset), record);
         }
     }
