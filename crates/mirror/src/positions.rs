@@ -1,6 +1,8 @@
 //! Maps source offsets to target offsets. Unless offsets are preserved, they diverge after each
 //! source gap: deleted records, transaction markers and compacted records.
 
+use std::ops::RangeInclusive;
+
 /// Maximum number of contiguous offset ranges to keep, chosen so that their text form fits in an
 /// offset commit's metadata.
 const RUNS_MAX: usize = 90;
@@ -131,6 +133,18 @@ impl Positions {
         }
     }
 
+    /// The source offsets at one of which the copy of `target` and later offsets begins. There are
+    /// several if the mapping is not exact there.
+    pub(crate) fn source_offsets_of(&self, target: i64) -> RangeInclusive<i64> {
+        let next_run = self.runs.partition_point(|run| run.target < target);
+        let Some(run) = next_run.checked_sub(1).map(|at| self.runs[at]) else {
+            return 0..=0;
+        };
+        let last = (self.runs.get(next_run)).map_or(self.source, |next| next.source);
+        let first = (run.source + target - run.target).min(last);
+        first..=if run.is_exact { first } else { last }
+    }
+
     /// Serializes the mapping for a checkpoint.
     pub(crate) fn to_text(&self) -> String {
         let run = |run: &Run| {
@@ -198,6 +212,14 @@ mod tests {
             match source >= exactly_from {
                 true => assert_eq!(found, expected, "{source}"),
                 false => assert!((0..=expected).contains(&found), "{source}"),
+            }
+        }
+        for (target, &source) in (0..).zip(offsets) {
+            let candidates = positions.source_offsets_of(target);
+            let first_at = |from: i64| offsets.partition_point(|&offset| offset < from) as i64;
+            match candidates.start() == candidates.end() {
+                true => assert_eq!(first_at(*candidates.start()), target),
+                false => assert!(source <= exactly_from && candidates.contains(&source)),
             }
         }
     }

@@ -6,6 +6,7 @@ mod records;
 mod retention;
 
 use std::collections::{BTreeSet, HashMap};
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use timberline_client::{Reason, TopicDescription};
@@ -204,15 +205,21 @@ impl Mirror {
         let of_source = Retention::of(|key| {
             (settings.iter().find(|item| item.key == key)).map(|item| &item.value)
         });
+        let copy_start = match mapping {
+            Some(mapping) => {
+                let candidates = mapping.source_offsets_of(target.start);
+                let ranges = [source.clone(), target.clone()];
+                self.find_copy_start((topic, number, leader), candidates, ranges)
+                    .await?
+            }
+            None if same_offsets => target.start,
+            None => 0,
+        };
         // Only the source's retention excuses a record, also one that the target has deleted.
-        let only_in_source = if same_offsets { target.start } else { 0 };
         // The same records can be larger in the target, so they must fill the limit in both.
         let mut size = u64::try_from(state.size_bytes).ok();
-        if let Some(limit) = of_source
-            .bytes_max
-            .filter(|_| only_in_source > source.start)
-        {
-            let kept = only_in_source..source.end;
+        if let Some(limit) = of_source.bytes_max.filter(|_| copy_start > source.start) {
+            let kept = copy_start..source.end;
             let kept = self
                 .source
                 .size(leader, (topic, number), kept, limit)
@@ -221,7 +228,7 @@ impl Mirror {
             let kept = kept.saturating_add(kept / 10);
             size = Some(size.map_or(kept, |size| size.min(kept)));
         }
-        let only_in_source = of_source.before(only_in_source, size);
+        let only_in_source = of_source.before(copy_start, size);
         let source_start = mapping.map_or(source.start, |at| at.target_offset_of(source.start));
         let only_in_target = of_source.before(source_start, None);
         let before = run.result.records;
@@ -238,7 +245,7 @@ impl Mirror {
         );
         found.extend(match tombstone_retention(settings).is_some() {
             true => records::compare_latest(&mut readers, same_offsets, records::KEYS_MAX).await?,
-            false => records::compare_all(&mut readers, same_offsets).await?,
+            false => records::compare_all(&mut readers, same_offsets, copy_start).await?,
         });
         for (deleted, cluster) in readers.into_deleted().iter().zip(["target", "source"]) {
             found.extend(starts.clone().filter(|_| deleted.has_others));
@@ -250,6 +257,28 @@ impl Mirror {
             }
         }
         Ok(found)
+    }
+
+    /// The source offset of a renumbered copy's first record, found by its content if there are
+    /// several candidates.
+    async fn find_copy_start(
+        &mut self,
+        (topic, number, leader): (&Arc<str>, i32, i32),
+        candidates: RangeInclusive<i64>,
+        [source, target]: [Range<i64>; 2],
+    ) -> Result<i64, Error> {
+        let (first, last) = candidates.into_inner();
+        if first == last {
+            return Ok(first);
+        }
+        let searched = first.max(source.start)..source.end.min(last + 1);
+        let ranges = [searched, target].map(|range| (range, Retention::default().before(0, None)));
+        let mut ignore = |_| {};
+        let source = (&mut self.source, leader);
+        let mut readers = Readers::new(source, &self.client, (topic, number), ranges, &mut ignore);
+        Ok(records::find_first_copied(&mut readers)
+            .await?
+            .unwrap_or(first))
     }
 
     /// A group's committed offsets or start offsets in the target.

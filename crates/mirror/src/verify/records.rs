@@ -100,10 +100,25 @@ impl Differences {
     }
 }
 
-/// Compares all records, by offset or else in order.
+/// The offset of the source record that equals the target's first record.
+pub(super) async fn find_first_copied(logs: &mut impl Logs) -> Result<Option<i64>, Error> {
+    let Some(copy) = logs.next_target().await? else {
+        return Ok(None);
+    };
+    while let Some(original) = logs.next_source().await? {
+        if original.matches(&copy, false) {
+            return Ok(Some(original.offset));
+        }
+    }
+    Ok(None)
+}
+
+/// Compares all records, by offset or else in order. The target has deleted the copies of the source
+/// offsets below `copy_start`.
 pub(super) async fn compare_all(
     logs: &mut impl Logs,
     same_offsets: bool,
+    copy_start: i64,
 ) -> Result<Vec<String>, Error> {
     let mut differences = Differences::default();
     let (mut source, mut target) = (logs.next_source().await?, logs.next_target().await?);
@@ -111,6 +126,7 @@ pub(super) async fn compare_all(
     loop {
         let pair = match (source, target) {
             (None, None) => return Ok(differences.describe("records")),
+            (Some(original), _) if original.offset < copy_start => (source, None),
             (Some(original), Some(copy)) if same_offsets && original.offset < copy.offset => {
                 (source, None)
             }
@@ -223,7 +239,7 @@ mod tests {
     #[test]
     fn records_are_compared_by_offset_or_in_order() {
         let compare = |source, target, same_offsets| {
-            compare_all(&mut Pair::of(source, target), same_offsets)
+            compare_all(&mut Pair::of(source, target), same_offsets, 0)
                 .now_or_never()
                 .unwrap()
                 .unwrap()
@@ -239,6 +255,17 @@ mod tests {
         assert_eq!(
             compare("- - b=1 - c=1", "a=1 b=1 c=1", false),
             ["records only in the target: 1, the first at target offset 0"]
+        );
+    }
+
+    #[test]
+    fn a_renumbered_copy_is_compared_from_its_first_record() {
+        let logs = || Pair::of("a=1 - b=1 - c=1 d=1", "- - c=1 d=1");
+        let start = find_first_copied(&mut logs()).now_or_never().unwrap();
+        let found = compare_all(&mut logs(), false, start.unwrap().unwrap()).now_or_never();
+        assert_eq!(
+            found.unwrap().unwrap(),
+            ["records missing from the target: 2, the first at source offset 0"]
         );
     }
 
