@@ -473,6 +473,18 @@ async fn change(
     }
 }
 
+/// The keys that were set on a resource at run time.
+async fn keys_set_on(client: &Client, resource: (i8, &str)) -> Result<Vec<String>, ApiError> {
+    Ok(match resource.0 {
+        TOPIC | GROUP => (entries(client, resource).await?.into_iter())
+            .filter(|entry| entry.source() == ConfigSource::Topic)
+            .map(|entry| entry.key)
+            .collect(),
+        BROKER => Vec::from_iter(super::throttle::entry(client).map(|entry| entry.name)),
+        _ => Vec::new(),
+    })
+}
+
 /// Replaces a configuration. Omitted keys revert to their defaults.
 pub(in crate::kafka) async fn alter(
     client: &Client,
@@ -488,19 +500,10 @@ pub(in crate::kafka) async fn alter(
         let mut changes: Vec<ConfigChange> = set.collect();
         let named: BTreeSet<String> = changes.iter().map(|entry| entry.key.clone()).collect();
         let target = (resource.resource_type, resource.resource_name.as_str());
-        let known = match resource.resource_type {
-            TOPIC | GROUP => entries(client, target).await,
-            _ => Ok(Vec::new()),
-        };
-        let (error_code, error_message) = match known {
-            Ok(known) => {
-                let own = known.into_iter();
-                let own = own.filter(|entry| entry.source() == ConfigSource::Topic);
-                let omitted = own.filter(|entry| !named.contains(&entry.key));
-                changes.extend(omitted.map(|entry| ConfigChange {
-                    key: entry.key,
-                    value: None,
-                }));
+        let (error_code, error_message) = match keys_set_on(client, target).await {
+            Ok(keys) => {
+                let omitted = keys.into_iter().filter(|key| !named.contains(key));
+                changes.extend(omitted.map(|key| ConfigChange { key, value: None }));
                 change(client, target, changes, request.validate_only).await
             }
             Err(cause) => error::code_and_message(&cause),

@@ -227,6 +227,8 @@ async fn every_kafka_call_that_changes_something_is_audited_with_its_objects() {
         resources: [resource_type: 2i8, resource_name: "new", configs: [name: "retention.ms", value: ("5".to_owned())]]);
     check!(incremental_alter_configs 0, "ThrottleTransfers 1";
         resources: [resource_type: 4i8, resource_name: "1", configs: [name: "leader.replication.throttled.rate", value: ("1000000".to_owned())]]);
+    // An omitted throttle is removed.
+    check!(alter_configs 1, "ThrottleTransfers 1"; resources: [resource_type: 4i8, resource_name: "1"]);
     check!(alter_configs 1, "AlterConfig new ["; resources: [resource_type: 2i8, resource_name: "new"]);
     check!(incremental_alter_configs 0, "AlterConfig new [ssl.key.password=(redacted)]";
         resources: [resource_type: 2i8, resource_name: "new", configs: [name: "ssl.key.password", value: ("secret".to_owned())]]);
