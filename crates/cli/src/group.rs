@@ -162,7 +162,7 @@ struct DeleteArgs {
     /// Delete only the offsets for this topic. No member may be subscribed to it.
     #[arg(long, add = ArgValueCandidates::new(topics))]
     topic: Option<String>,
-    /// Validate without making changes.
+    /// Validate without making changes. The permission to delete is not checked.
     #[arg(long)]
     dry_run: bool,
     /// Skip the confirmation prompt.
@@ -706,10 +706,12 @@ async fn targets(admin: &Admin, args: &SeekArgs, to: ResetTo) -> Result<Vec<Rese
 }
 
 async fn delete(args: DeleteArgs) -> Result<(), Failure> {
-    let admin = args.common.admin().await?;
+    let client = args.common.client.connect().await?;
+    let admin = client.admin();
     // Validate before prompting for confirmation.
     let group = admin.describe_group(&args.group, false).await?;
     if let Some(topic) = &args.topic {
+        client.metadata(topic).await?;
         return delete_offsets(&admin, &args, &group, topic).await;
     }
     if !group.members.is_empty() {
@@ -748,6 +750,16 @@ async fn delete_offsets(
     let committed = group.partitions.iter();
     let committed = committed.filter(|entry| entry.topic == topic && entry.committed.is_some());
     let mut forgotten: Vec<i32> = committed.map(|entry| entry.partition).collect();
+    let subscribers = group.members.iter().filter(|member| {
+        // A pattern shows only in the assignment.
+        let mut partitions = member.assigned.iter().chain(&member.target);
+        member.topics.iter().any(|name| name == topic) || partitions.any(|at| *at.topic == *topic)
+    });
+    if let subscribers @ 1.. = subscribers.count() {
+        let members = count(subscribers, "member");
+        let message = format!("group {} has {members} subscribed to {topic}", args.group);
+        return Err(failure_of(ApiError::new(Reason::GroupNotEmpty, message)));
+    }
     if !args.dry_run {
         if !args.yes {
             confirm(

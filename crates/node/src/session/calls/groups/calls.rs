@@ -15,7 +15,7 @@ use timberline_proto::v1::{
     ResetOffsetsResponse,
 };
 use timberline_state::groups::core::api::GroupPhase;
-use timberline_state::groups::core::api::{Description, GroupResponse, Input};
+use timberline_state::groups::core::api::{Description, GroupResponse, Input, OffsetSelection};
 use timberline_state::groups::limits::ITEMS_MAX;
 use timberline_state::groups::parts::TopicId;
 use timberline_state::groups::parts::Tp;
@@ -438,6 +438,14 @@ pub(super) async fn delete_offsets(
         session.allow(Operation::Read, Resource::Named(entry.topic.as_ref()))?;
     }
     let selection = convert::selection(&node.directory, &request.topics)?;
+    let whole_topics: BTreeSet<String> = match &selection {
+        OffsetSelection::All => BTreeSet::new(),
+        OffsetSelection::Selected(topics) => (topics.iter())
+            .filter(|(_, partitions)| partitions.is_none())
+            .filter_map(|(topic, _)| node.directory.by_id(convert::uuid(*topic)))
+            .map(|topic| topic.name.clone())
+            .collect(),
+    };
     let group = Arc::from(request.group_id.as_str());
     let reply = handle.call(|call| Input::DeleteOffsets {
         call,
@@ -455,9 +463,14 @@ pub(super) async fn delete_offsets(
                 }
             });
             let results: Vec<_> = results.collect();
-            let deleted = results.iter().filter(|result| result.error.is_none());
-            let topics = deleted.filter_map(|at| node.directory.by_id_bytes(&at.topic_id).ok());
-            let names = topics.map(|topic| topic.name.clone()).collect();
+            let names = |failed: bool| -> BTreeSet<String> {
+                let selected = results.iter().filter(|at| at.error.is_some() == failed);
+                let topics =
+                    selected.filter_map(|at| node.directory.by_id_bytes(&at.topic_id).ok());
+                topics.map(|topic| topic.name.clone()).collect()
+            };
+            // A topic that was read without a commit has no results.
+            let names = &(&names(false) | &whole_topics) - &names(true);
             (node.groups.histories).forget_topics(&request.group_id, &names);
             Ok(DeleteOffsetsResponse { results })
         }
