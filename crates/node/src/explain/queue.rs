@@ -105,7 +105,7 @@ impl Cause {
             ),
             Cause::SlowRecord => (
                 "slow_record",
-                "A worker holds an old record. Later records are not blocked.",
+                "A worker holds an old record.",
                 "Check that the worker does not hang while it renews the lock.",
             ),
             Cause::SlowWorkers => (
@@ -270,7 +270,12 @@ pub(crate) fn blocked_partitions<'a>(
 
 /// Whether freeing a blocked key is the remedy for a finding.
 fn is_about_keys(finding: &GroupFinding) -> bool {
-    let causes = [Cause::KeyOrder, Cause::UnfinishedLimit, Cause::Retrying];
+    let causes = [
+        Cause::KeyOrder,
+        Cause::UnfinishedLimit,
+        Cause::Retrying,
+        Cause::SlowRecord,
+    ];
     causes.iter().any(|cause| finding.cause == cause.text().0)
 }
 
@@ -366,6 +371,16 @@ pub(crate) fn diagnose_queue(
             at.topic, at.partition
         ));
     }
+    let has_trimmed = |at: &&QueuePartition| at.log_start_offset > Some(at.start_offset);
+    if let Some(at) = (queue.partitions.iter().filter(has_trimmed)).find(|at| at.locked > 0) {
+        gaps.push(format!(
+            "Offset {} of {}/{} was deleted while it was unfinished, so its age is unknown. A worker may still hold it; see `{}`.",
+            at.start_offset,
+            at.topic,
+            at.partition,
+            Cause::SlowRecord.command(&queue.group_id),
+        ));
+    }
     let is_unread = |topic: &String| queue.partitions.iter().all(|at| at.topic != *topic);
     let is_kept_out = (activity.denials.iter())
         .any(|denial| queue.partitions.is_empty() || denial.topic.as_ref().is_some_and(is_unread));
@@ -456,13 +471,49 @@ mod tests {
             ..QueuePartition::default()
         };
         change(&mut partition);
+        let findings = diagnosis(partition).1.findings;
+        findings.into_iter().map(|finding| finding.cause).collect()
+    }
+
+    fn diagnosis(partition: QueuePartition) -> (DescribeQueueResponse, ExplainGroupResponse) {
         let queue = DescribeQueueResponse {
             partitions: vec![partition],
             ..DescribeQueueResponse::default()
         };
-        let (activity, max_delay) = (Default::default(), Duration::from_secs(12));
-        let findings = diagnose_queue(&queue, &activity, max_delay, Vec::new()).findings;
-        findings.into_iter().map(|finding| finding.cause).collect()
+        let found = diagnose_queue(
+            &queue,
+            &Default::default(),
+            Duration::from_secs(12),
+            Vec::new(),
+        );
+        (queue, found)
+    }
+
+    #[test]
+    fn a_slow_record_may_block_its_key() {
+        let (queue, found) = diagnosis(QueuePartition {
+            lag: Some(3),
+            oldest_ms: Some(60_000),
+            workers: 1,
+            locked: 1,
+            finished_ahead: 20,
+            blocking_offset: Some(0),
+            ..QueuePartition::default()
+        });
+        assert_eq!(blocked_partitions(&queue, &found.findings[0]).len(), 1);
+    }
+
+    #[test]
+    fn a_held_record_that_was_deleted_is_not_known_to_be_recent() {
+        let (_, found) = diagnosis(QueuePartition {
+            lag: Some(1),
+            oldest_ms: Some(0),
+            locked: 1,
+            log_start_offset: Some(1),
+            totals: Some(Default::default()),
+            ..QueuePartition::default()
+        });
+        assert_eq!(found.status, "unknown");
     }
 
     #[test]

@@ -103,7 +103,13 @@ pub(crate) async fn add_lag(replicas: &LocalReplicas, queues: &mut [DescribeQueu
             let unfinished = position.end - partition.start_offset - partition.finished_ahead;
             let retained = position.end - position.log_start;
             // Transaction markers are finished only when a worker reaches them.
-            let lag = unfinished.min(retained).min(position.unread).max(0);
+            let in_log = retained.min(position.unread);
+            // A lock or a pending dead letter outlives the deletion of its record.
+            let deleted = (position.log_start - partition.start_offset).clamp(
+                0,
+                (partition.locked + partition.dead_letters_pending).max(0),
+            );
+            let lag = unfinished.min(in_log + deleted).max(0);
             partition.log_start_offset = Some(position.log_start);
             partition.end_offset = Some(position.end);
             partition.lag = Some(lag);

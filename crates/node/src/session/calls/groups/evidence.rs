@@ -16,6 +16,7 @@ use timberline_proto::v1::{
 use timberline_state::access::{AccessRequest, AclResource};
 use timberline_state::groups::core::api::{Description, GroupPhase};
 use timberline_state::groups::parts::Tp;
+use timberline_state::metadata::plan;
 use timberline_state::topic::name::is_internal;
 
 use super::{calls, convert};
@@ -98,6 +99,15 @@ pub(super) async fn explain_queue(
             let record = first(partition, offset, QueueRecordState::Unspecified).await;
             explain::add_blocking_record(finding, &queue.group_id, (partition, offset), record);
         }
+    }
+    if (explanation.findings.iter()).any(|finding| finding.advice.contains("discard")) {
+        let table = session.node.metadata.table();
+        let enabled = plan::check_queue_operations_enabled(&table, "discarding records");
+        (explanation.notes).extend(
+            enabled
+                .err()
+                .map(|error| format!("For now, {}.", error.message)),
+        );
     }
     explanation
         .notes
