@@ -97,10 +97,13 @@ impl SettingArgs {
         };
         let created = ensure_topic(admin, topic).await?;
         let change = [ConfigChange::set(DEAD_LETTER_TOPIC, topic)];
-        admin
-            .alter_queue_config(queue, &change)
-            .await
-            .map_err(failure)?;
+        let altered = admin.alter_queue_config(queue, &change).await;
+        if altered.is_err() && created.is_some() {
+            warn(&format!(
+                "topic {topic} was created and remains; a queue that read an earlier topic of that name reads it"
+            ));
+        }
+        altered.map_err(failure)?;
         Ok(created)
     }
 }
