@@ -158,7 +158,8 @@ fn members_share_partitions_and_take_over_from_departed_members() {
     assert!(table.contains("stable") && table.contains("t 0"), "{table}");
     // A group with members cannot be reset or deleted.
     let seek = ["seek", "g", "--topic", "t", "--to", "end"];
-    for args in [&seek[..], &["delete", "g", "--yes"]] {
+    let dry_run = ["delete", "g", "--topic", "t", "--dry-run"];
+    for args in [&seek[..], &["delete", "g", "--yes"], &dry_run] {
         broker
             .run(&[&["group"], args].concat())
             .fails(1, &["GROUP_NOT_EMPTY", "next: "]);
@@ -251,6 +252,7 @@ fn a_group_is_reset_and_deleted() {
     );
     // Deletion requires confirmation.
     group(&["delete", "g", "--dry-run"]).ok();
+    group(&["delete", "g", "--topic", "nosuch", "--dry-run"]).fails(1, &["UNKNOWN_TOPIC"]);
     broker
         .run_with(&["group", "delete", "g"], "h\n")
         .fails(1, &["the input does not match the group ID"]);

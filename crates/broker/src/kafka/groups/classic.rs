@@ -89,10 +89,17 @@ pub(in crate::kafka) async fn join(
         .classic_request(&request.group_id, group_request)
         .await
     {
-        Ok(Reply::ServerAssigned) => match assigned::join(client, &request, wanted).await {
-            Ok(joined) => response = joined,
-            Err(cause) => response.error_code = code(&cause).number(),
-        },
+        Ok(Reply::ServerAssigned) => {
+            let topics = Vec::from_iter(wanted.iter().flat_map(|wanted| wanted.topics.clone()));
+            match assigned::join(client, &request, wanted).await {
+                Ok(joined) => response = joined,
+                Err(cause) => {
+                    let instance = request.group_instance_id.as_deref();
+                    (client.session).record_rejection(&request.group_id, instance, &topics, &cause);
+                    response.error_code = code(&cause).number();
+                }
+            }
+        }
         Ok(Reply::MemberIdRequired(id)) => {
             response.error_code = Code::MemberIdRequired.number();
             response.member_id = id.to_string();

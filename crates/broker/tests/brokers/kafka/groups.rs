@@ -6,11 +6,14 @@ use timberline_kafka::messages::{
     offset_fetch, sync_group,
 };
 use timberline_proto::v1::group_service_client::GroupServiceClient;
-use timberline_proto::v1::{DescribeGroupRequest, GroupState, ListGroupsRequest};
+use timberline_proto::v1::{
+    DeleteOffsetsRequest, DescribeGroupRequest, ExplainGroupRequest, FetchOffsetsTopic, GroupState,
+    ListGroupsRequest,
+};
 
 use super::client::Client;
 use crate::cluster::support::until;
-use crate::e2e::support::{TestBroker, batch};
+use crate::e2e::support::{TestBroker, batch, by_name};
 
 /// A JoinGroup request that subscribes to one topic.
 pub(super) fn join(group: &str, member: &str, topic: &str) -> join_group::Request {
@@ -563,4 +566,71 @@ async fn a_member_follows_the_settings_of_its_group_and_outlives_a_short_poll_in
     let repeated = kafka.call(&request, 1).await;
     assert_eq!(repeated.error_code, 0, "{:?}", repeated.error_message);
     assert!(repeated.assignment.is_some());
+}
+
+/// Joins group `g` with the consumer protocol, or leaves it with epoch -1.
+async fn send_heartbeat(kafka: &mut Client, topic: &str, member_epoch: i32) {
+    let request = consumer_group_heartbeat::Request {
+        group_id: "g".to_owned(),
+        member_id: "a".to_owned(),
+        member_epoch,
+        rebalance_timeout_ms: 10_000,
+        subscribed_topic_names: Some(vec![topic.to_owned()]),
+        topic_partitions: Some(Vec::new()),
+        ..consumer_group_heartbeat::Request::default()
+    };
+    assert_eq!(kafka.call(&request, 1).await.error_code, 0);
+}
+
+#[tokio::test]
+async fn a_classic_member_with_its_own_assignor_is_reported_as_rejected() {
+    let broker = TestBroker::start().await;
+    broker.topic("t", 1, &[]).await;
+    let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
+    kafka.await_coordinator("g").await;
+    send_heartbeat(&mut kafka, "t", 0).await;
+    let mut request = join("g", "", "t");
+    request.protocols[0].name = "custom".to_owned();
+    let code = kafka.call(&request, 3).await.error_code;
+    assert_eq!(code, Code::InconsistentGroupProtocol.number());
+    let request = ExplainGroupRequest {
+        group_id: "g".to_owned(),
+        ..ExplainGroupRequest::default()
+    };
+    let mut groups = GroupServiceClient::new(broker.channel.clone());
+    let explained = groups.explain_group(request).await.unwrap().into_inner();
+    let text = format!("{explained:?}");
+    assert!(text.contains("incompatible with the member"), "{text}");
+}
+
+#[tokio::test]
+async fn deleting_offsets_also_removes_a_topic_without_a_commit() {
+    let broker = TestBroker::start().await;
+    broker.topic("t", 1, &[]).await;
+    broker.topic("other", 1, &[]).await;
+    let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
+    kafka.await_coordinator("g").await;
+    kafka.call(&commit("g", ("", -1), "other", 0), 8).await;
+    send_heartbeat(&mut kafka, "t", 0).await;
+    send_heartbeat(&mut kafka, "t", -1).await;
+    let mut groups = GroupServiceClient::new(broker.channel.clone());
+    let mut reader = groups.clone();
+    let mut partitions = async || {
+        let request = DescribeGroupRequest {
+            group_id: "g".to_owned(),
+            ..DescribeGroupRequest::default()
+        };
+        let described = reader.describe_group(request).await.unwrap();
+        described.into_inner().partitions.len()
+    };
+    assert_eq!(partitions().await, 2);
+    let request = DeleteOffsetsRequest {
+        group_id: "g".to_owned(),
+        topics: vec![FetchOffsetsTopic {
+            topic: Some(by_name("t")),
+            partitions: Vec::new(),
+        }],
+    };
+    groups.delete_offsets(request).await.unwrap();
+    assert_eq!(partitions().await, 1);
 }
