@@ -283,7 +283,7 @@ if message.contains(TLS_ONLY) {
             }
             ClientError::DataDamaged { .. } | ClientError::CorruptBatch { .. } => {
                 Failure::failed(error.to_string())
-                    .next("Skip damaged records with `--skip-damaged`; `timberline verify log` lists all damage.")
+                    .next("Skip damaged records with `--skip-damaged`. `timberline verify tier` lists the damage in tiered storage, and `timberline verify log` that on a stopped broker's disk.")
                     .reason(Reason::DataDamaged.as_str())
             }
             _ => Failure::failed(error.to_string()),
