@@ -60,6 +60,7 @@ impl Session {
         let call = match call {
             "internal.CreatePlacedTopic" => "CreateTopic",
             "internal.AddPlacedPartitions" => "AddPartitions",
+            "internal.CommitInTransaction" => "Commit",
             call => call,
         };
         let change = self.is_audited().then(describe).flatten()?;

@@ -363,3 +363,17 @@ async fn a_line_lists_every_object_and_follows_a_replaced_file() {
         .unwrap_err();
     assert!(audited.new_lines().await[0].ends_with("topic-198, topic-199]"));
 }
+
+#[tokio::test]
+async fn a_transactional_commit_from_outside_the_group_is_audited() {
+    let mut audited = Audited::start().await;
+    let mut client = super::transactions::connect(&audited.broker).await;
+    client.await_coordinator("g").await;
+    let producer = client.begin_producer().await;
+    audited.new_lines().await;
+    assert_eq!(client.commit_offset_of(producer).await, 0);
+    assert_eq!(
+        audited.new_lines().await,
+        ["Commit g [t/0 offset=0] in_transaction"]
+    );
+}

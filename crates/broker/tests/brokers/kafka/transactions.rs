@@ -121,7 +121,10 @@ impl Client {
         response.responses[0].partition_responses[0].error_code
     }
 
-    async fn commit_offset_of(&mut self, (producer_id, producer_epoch): Producer) -> i16 {
+    pub(super) async fn commit_offset_of(
+        &mut self,
+        (producer_id, producer_epoch): Producer,
+    ) -> i16 {
         let topic = txn_offset_commit::TxnOffsetCommitRequestTopic {
             name: "t".to_owned(),
             partitions: vec![txn_offset_commit::TxnOffsetCommitRequestPartition::default()],

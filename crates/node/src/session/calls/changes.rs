@@ -411,3 +411,15 @@ impl Audited for v1::CommitRequest {
             .collect()
     }
 }
+
+impl Audited for pb::CommitInTransactionRequest {
+    fn change(&self, session: &Session) -> Option<Change> {
+        let mut change = Audited::change(self.commit.as_ref()?, session)?;
+        change.details += " in_transaction";
+        Some(change)
+    }
+
+    fn items(response: &v1::CommitResponse) -> Vec<Option<ItemError>> {
+        <v1::CommitRequest as Audited>::items(response)
+    }
+}

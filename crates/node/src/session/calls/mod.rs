@@ -185,7 +185,7 @@ calls! {
     // Consumer groups.
     "FindCoordinator" local Reads Describe Group(&q.group_id), v1::FindCoordinatorRequest => v1::FindCoordinatorResponse, groups::find_coordinator;
     "Commit" local Audited Read Group(&q.group_id), v1::CommitRequest => v1::CommitResponse, groups::commit;
-    "internal.CommitInTransaction" local Ordinary Read Group(q.commit.as_ref().map_or("", |commit| &commit.group_id)), pb::CommitInTransactionRequest => v1::CommitResponse, groups::commit_in_transaction;
+    "internal.CommitInTransaction" local Audited Read Group(q.commit.as_ref().map_or("", |commit| &commit.group_id)), pb::CommitInTransactionRequest => v1::CommitResponse, groups::commit_in_transaction;
     "internal.PendingOffsets" local Reads Describe Group(&q.group_id), pb::PendingOffsetsRequest => pb::PendingOffsetsResponse, groups::pending_offsets;
     "FetchOffsets" local Reads Describe Group(&q.group_id), v1::FetchOffsetsRequest => v1::FetchOffsetsResponse, groups::fetch_offsets;
     "ResetOffsets" local Audited Read Group(&q.group_id), v1::ResetOffsetsRequest => v1::ResetOffsetsResponse, groups::reset_offsets;
