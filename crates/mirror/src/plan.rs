@@ -88,6 +88,7 @@ impl Mirror {
             Ok(target) => {
                 let mut found = settings::differences(&source, &target.config);
                 found.extend(settings::shorter_defaults(&source, &target.config));
+                found.extend(settings::alterations(&target.config));
                 found.extend(partition_count_note(target.topic.partitions.len(), count));
                 let wanted = [timberline_client::TopicSelection::all(&**name)];
                 let known = self.checkpoints(&wanted).await?;

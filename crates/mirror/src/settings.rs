@@ -52,11 +52,8 @@ impl Setting {
             || self.origin != Origin::BuiltIn && !is_default_min_isr
     }
 
-    /// Whether applying this setting would alter or reject the copied records.
     fn alters_records(&self) -> bool {
-        let is_limit = self.key.starts_with("message.timestamp.")
-            && self.value.parse().is_ok_and(|ms: i64| ms < UNLIMITED_MS);
-        is_limit || self.key == TIMESTAMPS && self.value == LOG_APPEND_TIME
+        alters_records(&self.key, &self.value)
     }
 
     fn not_preserved_note(&self, reason: &str) -> String {
@@ -72,6 +69,13 @@ impl Setting {
         };
         self.value == target || number(target).is_some() && number(&self.value) == number(target)
     }
+}
+
+/// Whether a setting of the target would alter or reject the copied records.
+fn alters_records(key: &str, value: &str) -> bool {
+    let is_limit = key.starts_with("message.timestamp.")
+        && value.parse().is_ok_and(|ms: i64| ms < UNLIMITED_MS);
+    is_limit || key == TIMESTAMPS && value == LOG_APPEND_TIME
 }
 
 /// Replaces an empty `cleanup.policy`, under which Kafka ignores the retention limits, with settings
@@ -340,6 +344,19 @@ pub(crate) fn differences(source: &[Setting], target: &[ConfigEntry]) -> Vec<Str
     relevant.filter_map(differs).collect()
 }
 
+/// Warns of settings of an existing target topic that change or reject the copied records.
+pub(crate) fn alterations(target: &[ConfigEntry]) -> Vec<String> {
+    let harmful = (target.iter()).filter(|entry| alters_records(&entry.key, &entry.value));
+    let note = |ConfigEntry { key, value, .. }: &ConfigEntry| {
+        let effect = match key.as_str() {
+            TIMESTAMPS => "replaces the timestamps of copied records",
+            _ => "can reject copied records",
+        };
+        format!("{key}={value} in the target {effect}. Remove it until the producers have migrated")
+    };
+    harmful.map(note).collect()
+}
+
 /// Warns of retention that a source topic inherits from its brokers, if the target's default keeps
 /// fewer records. Without the target's entries, Timberline's own defaults are assumed.
 pub(crate) fn shorter_defaults(source: &[Setting], target: &[ConfigEntry]) -> Vec<String> {
@@ -551,6 +568,18 @@ mod tests {
         let mut target = entry(TIMESTAMPS, LOG_APPEND_TIME);
         target.source = ConfigSource::Topic;
         assert_eq!(differences(&source, &[target]).len(), 1);
+    }
+
+    #[test]
+    fn a_target_that_changes_timestamps_is_reported() {
+        let limit = "message.timestamp.before.max.ms";
+        let harmless = [
+            entry(TIMESTAMPS, "CreateTime"),
+            entry(limit, &i64::MAX.to_string()),
+        ];
+        assert_eq!(alterations(&harmless), [""; 0]);
+        let harmful = [entry(TIMESTAMPS, LOG_APPEND_TIME), entry(limit, "1000")];
+        assert_eq!(alterations(&harmful).len(), 2);
     }
 
     #[test]

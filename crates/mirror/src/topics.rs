@@ -116,7 +116,19 @@ impl Mirror {
                 Err(Error::Rejected { .. }) => continue,
                 now => now?,
             };
-            let notes = settings::change(&admin, name, known, &now).await?;
+            let mut notes = settings::change(&admin, name, known, &now).await?;
+            if *known != now {
+                let target = match admin.describe_config(name).await {
+                    Err(error) if error.is_retriable() => return Err(error.into()),
+                    described => described.unwrap_or_default(),
+                };
+                let risks = |source: &[settings::Setting]| {
+                    let defaults = settings::shorter_defaults(source, &target).into_iter();
+                    defaults.chain(settings::size_limit_note(source))
+                };
+                let reported = Vec::from_iter(risks(known));
+                notes.extend(risks(&now).filter(|risk| !reported.contains(risk)));
+            }
             self.differences.add(name, notes);
             *known = now;
         }
@@ -217,6 +229,7 @@ impl Mirror {
                     let in_target = target_topic.topic.partitions.len();
                     let mut risks =
                         settings::shorter_defaults(&source_settings, &target_topic.config);
+                    risks.extend(settings::alterations(&target_topic.config));
                     risks.extend(partition_count_note(in_target, count));
                     risks.extend(settings::size_limit_note(&source_settings));
                     self.differences.add(name, risks);
