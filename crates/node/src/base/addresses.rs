@@ -150,7 +150,10 @@ impl OwnHost {
                 SocketAddr::new(host, bound.port()).to_string()
             }
             _ if configured.is_empty() => bound.to_string(),
-            _ => configured.to_owned(),
+            _ => as_reached(
+                configured,
+                Some(bound.ip()).filter(|ip| !ip.is_unspecified()),
+            ),
         }
     }
 
@@ -377,6 +380,10 @@ mod tests {
         );
         assert_eq!(found.advertised("b1:9", bound("0.0.0.0:1")), "b1:9");
         assert_eq!(found.advertised("", bound("10.1.1.1:1")), "10.1.1.1:1");
+        assert_eq!(
+            found.advertised("0.0.0.0:9", bound("10.1.1.1:1")),
+            "10.1.1.1:9"
+        );
         let alone = OwnHost::default();
         assert_eq!(alone.advertised("", bound("0.0.0.0:1")), "0.0.0.0:1");
         let reached = Some("10.0.0.3".parse().unwrap());
