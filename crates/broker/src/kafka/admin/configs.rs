@@ -2,6 +2,7 @@
 //! that have a Kafka equivalent can be read.
 
 use std::collections::BTreeSet;
+use std::sync::LazyLock;
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::{
@@ -17,7 +18,7 @@ use timberline_proto::v1::{
 use timberline_state::topic::config::{Defaults, KEYS, majority};
 
 use super::LONG;
-use crate::config::{self, AccessMode, TlsUse};
+use crate::config::{self, AccessMode, BrokerConfig, TlsUse};
 use crate::kafka::cluster::named;
 use crate::kafka::groups::timing;
 use crate::kafka::response::HandlerResult;
@@ -212,6 +213,19 @@ async fn entries(client: &Client, (kind, name): (i8, &str)) -> Result<Vec<Config
     Ok(entries)
 }
 
+/// Whether the broker's configuration changes the default of a topic key.
+fn is_configured(client: &Client, key: &str) -> bool {
+    static BUILT_IN: LazyLock<BrokerConfig> = LazyLock::new(BrokerConfig::default);
+    let (log, built_in) = (&client.session.config().log, &BUILT_IN.log);
+    match key {
+        "max.message.bytes" => log.max_message_bytes != built_in.max_message_bytes,
+        "retention.bytes" => log.retention_bytes != built_in.retention_bytes,
+        "retention.ms" => log.retention_time != built_in.retention_time,
+        "segment.bytes" => log.segment_bytes != built_in.segment_bytes,
+        _ => false,
+    }
+}
+
 /// The configuration of a topic or a group.
 async fn own_config(
     client: &Client,
@@ -224,6 +238,10 @@ async fn own_config(
         _ => source(of),
     };
     let entries = entries(client, resource).await?.into_iter().map(|entry| {
+        let inherited = match !is_group && is_configured(client, &entry.key) {
+            true => ConfigSource::Broker,
+            false => ConfigSource::Default,
+        };
         let mut synonyms = Vec::new();
         if include.synonyms {
             if entry.source() == ConfigSource::Topic {
@@ -242,12 +260,15 @@ async fn own_config(
                 of_broker.map(|name| describe_configs::DescribeConfigsSynonym {
                     name,
                     value: Some(entry.default_value.clone()),
-                    source: source(ConfigSource::Default),
+                    source: source(inherited),
                 }),
             );
         }
         describe_configs::DescribeConfigsResourceResult {
-            config_source: source(entry.source()),
+            config_source: source(match entry.source() {
+                ConfigSource::Default => inherited,
+                own => own,
+            }),
             config_type: kind(&entry.key),
             documentation: include.documentation.then_some(entry.documentation),
             name: entry.key,
@@ -276,8 +297,11 @@ fn broker_config(
         true => config::keys(),
         false => Vec::new(),
     };
+    // An empty name selects the defaults of the cluster, of which Kafka sets one.
+    let is_cluster = broker.is_empty();
     let values = broker_settings(client)
         .into_iter()
+        .filter(|(name, ..)| !is_cluster || *name == "min.insync.replicas")
         .map(|(name, key, value)| {
             let key = keys.iter().find(|entry| entry.path() == key);
             describe_configs::DescribeConfigsResourceResult {
@@ -290,7 +314,8 @@ fn broker_config(
                 ..describe_configs::DescribeConfigsResourceResult::default()
             }
         });
-    Ok(values.chain(super::throttle::entry(client)).collect())
+    let throttle = super::throttle::entry(client).filter(|_| !is_cluster);
+    Ok(values.chain(throttle).collect())
 }
 
 /// Kafka's key, the corresponding Timberline key (or an empty string), and the value.

@@ -268,3 +268,28 @@ async fn transactions_are_listed_by_a_pattern_for_their_whole_id() {
         assert_eq!(listed.await.len(), count, "{pattern}");
     }
 }
+
+/// The expected sources and keys are those of Kafka 4.3.1.
+#[tokio::test]
+async fn a_default_of_the_broker_is_told_from_one_of_the_cluster() {
+    let broker = TestBroker::with(|config| config.log.retention_time.0 = None).await;
+    broker.topic("t", 1, &[]).await;
+    let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
+    let resource = |resource_type, name: &str| describe_configs::DescribeConfigsResource {
+        resource_type,
+        resource_name: name.to_owned(),
+        ..Default::default()
+    };
+    let request = describe_configs::Request {
+        resources: vec![resource(2, "t"), resource(4, "")],
+        ..Default::default()
+    };
+    let results = kafka.call(&request, 4).await.results;
+    let source = |key: &str| {
+        let entry = results[0].configs.iter().find(|entry| entry.name == key);
+        entry.unwrap().config_source
+    };
+    assert_eq!((source("retention.ms"), source("retention.bytes")), (4, 5));
+    let keys = results[1].configs.iter().map(|entry| &entry.name);
+    assert_eq!(Vec::from_iter(keys), ["min.insync.replicas"]);
+}
