@@ -3445,6 +3445,9 @@ pub struct ReopenRequest {
     pub offsets: ::prost::alloc::vec::Vec<i64>,
     #[prost(bool, tag = "5")]
     pub validate_only: bool,
+    /// For each offset, the fingerprint of the expected record, or 0 if it is unknown.
+    #[prost(fixed64, repeated, tag = "6")]
+    pub fingerprints: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReopenResponse {
@@ -3454,6 +3457,9 @@ pub struct ReopenResponse {
     /// The number of offsets that were listed again, or whose records were unfinished already.
     #[prost(int64, tag = "2")]
     pub redundant: i64,
+    /// The indexes in `offsets` of those that now have another record. They are not reopened.
+    #[prost(uint32, repeated, tag = "3")]
+    pub reused: ::prost::alloc::vec::Vec<u32>,
 }
 /// The content of a receipt.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

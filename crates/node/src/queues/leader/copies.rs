@@ -6,6 +6,7 @@ use timberline_proto::v1;
 use timberline_record::{BatchBuilder, BatchOptions, Header, Limits, Record};
 use timberline_state::queues::delivery::DeadLetter;
 use uuid::Uuid;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::read::LogReader;
 use crate::base::api_errors::from_record;
@@ -72,6 +73,16 @@ impl Origin {
         })
     }
 
+    /// The fingerprint of the original record, or 0 if the dead letter does not have its content.
+    pub(crate) fn fingerprint(letter: &v1::Record) -> u64 {
+        let has_content = letter.headers.iter().all(|header| header.key != OMITTED);
+        let headers = (letter.headers.iter()).map(|header| (header.key.as_bytes(), &header.value));
+        match has_content {
+            true => fingerprint([&letter.key, &letter.value], headers),
+            false => 0,
+        }
+    }
+
     fn headers(&self, letter: &DeadLetter) -> [Header; ADDED_HEADERS] {
         [
             (TOPIC, self.topic.clone()),
@@ -84,6 +95,27 @@ impl Origin {
         ]
         .map(|(key, value)| header(key, value))
     }
+}
+
+/// Whether a record is the original of a dead letter with this fingerprint. An unclean recovery or a
+/// restore can give its offset to another record.
+pub(super) fn is_original(record: &Record, expected: u64) -> bool {
+    let headers = (record.headers.iter()).map(|header| (&header.key[..], &header.value));
+    fingerprint([&record.key, &record.value], headers) == expected
+}
+
+/// Hashes the content that a dead letter shares with its original. The names of headers are omitted,
+/// because they are converted to UTF-8 when they are read.
+fn fingerprint<'a>(
+    key_and_value: [&'a Option<Bytes>; 2],
+    headers: impl Iterator<Item = (&'a [u8], &'a Option<Bytes>)>,
+) -> u64 {
+    let own = headers.filter(|(name, _)| !name.starts_with(PREFIX.as_bytes()));
+    let parts = key_and_value.into_iter().chain(own.map(|(_, value)| value));
+    parts.fold(0, |hash, part| match part {
+        Some(bytes) => xxh3_64_with_seed(bytes, hash),
+        None => xxh3_64_with_seed(&[], !hash),
+    })
 }
 
 fn header(key: &'static str, value: impl Into<Bytes>) -> Header {

@@ -150,17 +150,29 @@ impl SharePartitions {
     ) -> Result<pb::ReopenResponse, ApiError> {
         let share = self.open(&request.group_id.as_str().into(), topic, request.partition)?;
         share.synchronize().await?;
-        let mut offsets = request.offsets.clone();
-        offsets.sort_unstable();
-        let (present, missing) = read::with_log(&share, move |log| {
-            let (mut present, mut missing) = (Vec::new(), Vec::new());
-            for offset in offsets {
-                match log.batch_with(offset)? {
-                    Some(batch) => present.push((offset, cache::key_hash(batch, offset))),
-                    None => missing.push(offset),
+        let fingerprints = request
+            .fingerprints
+            .iter()
+            .copied()
+            .chain(std::iter::repeat(0));
+        let mut wanted = Vec::from_iter(request.offsets.iter().copied().zip(fingerprints).zip(0..));
+        wanted.sort_unstable();
+        let (present, response) = read::with_log(&share, move |log| {
+            let (mut present, mut response) = (Vec::new(), pb::ReopenResponse::default());
+            for ((offset, fingerprint), index) in wanted {
+                let Some(key) =
+                    (log.batch_with(offset)?).map(|batch| cache::key_hash(batch, offset))
+                else {
+                    response.missing.push(offset);
+                    continue;
+                };
+                let is_original = |record| copies::is_original(&record, fingerprint);
+                match fingerprint == 0 || log.record_at(offset)?.is_some_and(is_original) {
+                    true => present.push((offset, key)),
+                    false => response.reused.push(index),
                 }
             }
-            Ok((present, missing))
+            Ok((present, response))
         })
         .await?;
         let (reopened, commit) = share.change(|delivery, _| match request.validate_only {
@@ -169,7 +181,10 @@ impl SharePartitions {
         })?;
         commit.wait().await?;
         match reopened {
-            Ok(redundant) => Ok(pb::ReopenResponse { missing, redundant }),
+            Ok(redundant) => Ok(pb::ReopenResponse {
+                redundant,
+                ..response
+            }),
             Err(NotReopened::BeingCopied) => {
                 let message = "a dead letter is still being copied";
                 Err(ApiError::new(Reason::Overloaded, message))

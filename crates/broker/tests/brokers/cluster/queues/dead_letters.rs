@@ -55,6 +55,43 @@ async fn a_redrive_stops_at_a_missing_original_unless_it_may_republish() {
     assert_eq!(values, [Some("a".into()), Some("b".into())]);
 }
 
+/// After an unclean recovery, a dead letter can name an offset that has another record.
+#[tokio::test]
+async fn a_redrive_does_not_reopen_another_record_at_the_same_offset() {
+    let site = Site::start(1, SETTINGS).await;
+    site.write(&["a"]).await;
+    let worker = site.worker().await;
+    site.reject(&worker, 1, 1).await;
+    let topic_id = site
+        .client
+        .metadata("t")
+        .await
+        .unwrap()
+        .topic_id
+        .to_string();
+    let origin = [
+        ("group", "q"),
+        ("topic", "t"),
+        ("topic.id", &topic_id),
+        ("partition", "0"),
+        ("offset", "0"),
+    ];
+    let letter = ProducerRecord::value("dead", "lost");
+    let letter = origin.iter().fold(letter, |letter, (name, value)| {
+        letter.with_header(
+            format!("__dlq.errors.{name}"),
+            Some(value.to_string().into()),
+        )
+    });
+    site.send([letter]).await;
+    let redrive = site.admin.redrive_queue("q", MissingOriginal::Republish);
+    let done = redrive.await.unwrap();
+    assert_eq!((done.reopened, done.republished), (1, 1));
+    let mut values = [next(&worker).await, next(&worker).await].map(|job| job.value.clone());
+    values.sort();
+    assert_eq!(values, [Some("a".into()), Some("lost".into())]);
+}
+
 #[tokio::test]
 async fn a_copy_that_is_too_large_stops_a_redrive_without_repeating_the_others() {
     let site = Site::start(1, SETTINGS).await;

@@ -27,12 +27,6 @@ const PAGE_RECORDS: usize = 1_000;
 
 /// One of the group's dead letters, with its origin and original offset.
 type Letter = (v1::Record, Origin, i64);
-/// A topic, a partition and an offset.
-type Original = (Uuid, i32, i64);
-
-fn original((_, origin, offset): &Letter) -> Original {
-    (origin.topic_id, origin.partition, *offset)
-}
 
 /// The ID of the topic that has an original now, if a restore has given it a new one.
 fn restored_id(session: &Session, origin: &Origin, offset: i64) -> Option<Uuid> {
@@ -66,39 +60,46 @@ pub(in crate::session::calls) async fn reopen(
     }
 }
 
-/// Reopens the originals, or only checks that this is possible. Returns those that are missing,
-/// and the number of those that were unfinished already.
+/// Reopens the originals, or only checks that this is possible. Returns the offsets of the dead
+/// letters whose originals are missing, and the number of originals that were unfinished already.
 async fn reopen_all(
     session: &Session,
     queue: &v1::DescribeQueueResponse,
     letters: &[Letter],
     validate_only: bool,
-) -> Result<(BTreeSet<Original>, i64), ApiError> {
-    let mut by_partition = BTreeMap::<(Uuid, i32), Vec<i64>>::new();
-    for (topic, partition, offset) in letters.iter().map(original) {
-        by_partition
-            .entry((topic, partition))
-            .or_default()
-            .push(offset);
+) -> Result<(BTreeSet<i64>, i64), ApiError> {
+    let mut by_partition = BTreeMap::<(Uuid, i32), Vec<&Letter>>::new();
+    for letter @ (_, origin, _) in letters {
+        let key = (origin.topic_id, origin.partition);
+        by_partition.entry(key).or_default().push(letter);
     }
     let (mut missing, mut redundant) = (BTreeSet::new(), 0);
-    for ((topic, partition), mut offsets) in by_partition {
+    for ((topic, partition), letters) in by_partition {
         let is_read = |known: &v1::QueuePartition| {
             known.topic_id == id_bytes(topic) && known.partition == partition
         };
-        if queue.partitions.iter().any(is_read) && session.node.directory.by_id(topic).is_some() {
-            let request = pb::ReopenRequest {
-                group_id: queue.group_id.clone(),
-                topic_id: id_bytes(topic),
-                partition,
-                offsets,
-                validate_only,
-            };
-            let response = session.call(request).await?;
-            offsets = response.missing;
-            redundant += response.redundant;
+        if !queue.partitions.iter().any(is_read) || session.node.directory.by_id(topic).is_none() {
+            missing.extend(letters.iter().map(|(record, ..)| record.offset));
+            continue;
         }
-        missing.extend(offsets.into_iter().map(|offset| (topic, partition, offset)));
+        let request = pb::ReopenRequest {
+            group_id: queue.group_id.clone(),
+            topic_id: id_bytes(topic),
+            partition,
+            offsets: letters.iter().map(|(.., offset)| *offset).collect(),
+            validate_only,
+            fingerprints: (letters
+                .iter()
+                .map(|(record, ..)| Origin::fingerprint(record)))
+            .collect(),
+        };
+        let response = session.call(request).await?;
+        redundant += response.redundant;
+        for (index, (record, _, offset)) in (0..).zip(letters) {
+            if response.missing.contains(offset) || response.reused.contains(&index) {
+                missing.insert(record.offset);
+            }
+        }
     }
     Ok((missing, redundant))
 }
@@ -302,14 +303,14 @@ impl Page {
     fn replace_missing(
         &mut self,
         session: &Session,
-        missing: &BTreeSet<Original>,
+        missing: &BTreeSet<i64>,
         policy: MissingOriginal,
     ) -> Vec<v1::ProduceOnceRequest> {
         let mut replacements = Vec::new();
         for letter in self
             .selected
             .iter()
-            .filter(|letter| missing.contains(&original(letter)))
+            .filter(|letter| missing.contains(&letter.0.offset))
         {
             let cause = match (policy, replacement(session, &self.queue, letter)) {
                 (MissingOriginal::Skip, _) => continue,
@@ -329,7 +330,7 @@ impl Page {
                     "the queue no longer reads {topic:?}; add it again with `timberline queue create QUEUE --topic TOPIC --from end`"
                 ),
                 false => format!(
-                    "offset {offset} is no longer in partition {} of {topic:?}{cause}",
+                    "the original at offset {offset} is no longer in partition {} of {topic:?}{cause}",
                     origin.partition
                 ),
             };
@@ -392,7 +393,7 @@ async fn redrive_page(
     let (missing, redundant) = reopen_all(session, &queue, &selected, false).await?;
     let lacking = selected
         .iter()
-        .filter(|letter| missing.contains(&original(letter)))
+        .filter(|letter| missing.contains(&letter.0.offset))
         .count() as i64;
     response.reopened = selected.len() as i64 - lacking - redundant;
     response.skipped = lacking - response.republished;
