@@ -11692,7 +11692,7 @@ pub struct QueuePartition {
     /// The reason why `end_offset` and `lag` are absent.
     #[prost(message, optional, tag = "18")]
     pub error: ::core::option::Option<ItemError>,
-    /// In an ordered queue, the record for which the first blocked record waits.
+    /// In an ordered queue, a record for which blocked records wait, preferably one that is not ready.
     #[prost(int64, optional, tag = "19")]
     pub blocking_offset: ::core::option::Option<i64>,
     /// The Raft term of the last leader that has used this state, or 0.

@@ -57,6 +57,13 @@ impl KeyIndex {
         first.copied().filter(|first| *first != offset)
     }
 
+    /// The first record of each key that has blocked records.
+    pub(super) fn blockers(&self) -> impl Iterator<Item = i64> {
+        let key_from = |key: u64| Some(self.blocked.range((key, 0)..).next()?.0.0);
+        let keys = std::iter::successors(key_from(0), move |key| key_from(key.checked_add(1)?));
+        keys.filter_map(|key| self.first.get(&key).copied())
+    }
+
     /// Removes the earliest blocked record of a key that `selects` accepts.
     fn take_blocked(&mut self, key: u64, selects: impl Fn(i64) -> bool) -> Option<i64> {
         let mut records = self.blocked.range((key, 0)..=(key, u64::MAX));

@@ -60,10 +60,16 @@ pub enum NotAltered {
 }
 
 impl Delivery {
-    /// The record for which the first blocked record waits.
+    /// The record for which the first blocked record waits. If that one only needs a worker, a record
+    /// that blocks another key and is not ready is preferred.
     pub fn blocking_offset(&self) -> Option<i64> {
-        let (blocked, _) = self.blocked.first()?;
-        self.keys.as_ref()?.blocker(blocked.start)
+        /// Limits the cost, because every status report asks.
+        const KEYS_MAX: usize = 100;
+        let ((blocked, _), keys) = (self.blocked.first()?, self.keys.as_ref()?);
+        let first = keys.blocker(blocked.start)?;
+        let mut all = std::iter::once(first).chain(keys.blockers().take(KEYS_MAX));
+        let unready = all.find(|offset| self.ready.next(*offset..offset + 1).is_none());
+        unready.or(Some(first))
     }
 
     /// Whether keys must still be read to tell which records are blocked.
