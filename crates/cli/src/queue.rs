@@ -203,8 +203,16 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
             .await?
         }
     };
+    let described = admin.describe_queue(&args.queue).await;
+    let is_new = described.is_err_and(|error| error.reason() == Some(Reason::UnknownGroup));
     let outcomes = admin.reset_queue(&args.queue, &targets, args.dry_run).await;
     let outcomes = outcomes.map_err(failure)?;
+    if is_new {
+        warn(&format!(
+            "queue {} did not exist, so a reset creates it; without --dead-letters in `timberline queue configure`, it drops failed records",
+            args.queue
+        ));
+    }
     // A reset can add a topic to the queue.
     settings::check_for_loop(&admin, &args.queue).await;
     print_reset(args.common.output, outcomes, args.dry_run)

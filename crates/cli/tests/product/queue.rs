@@ -336,6 +336,7 @@ fn drops_and_dead_letter_loops_are_not_silent() {
             .contains("circulate")
     );
     queue(&broker, "reset b --to beginning").fails(0, &["circulates"]);
+    queue(&broker, "reset mistyped --topic a --to end").fails(0, &["did not exist"]);
 }
 
 #[test]
