@@ -76,13 +76,17 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str) -> List 
             lag_ms_chart: group.lag_ms.clone(),
         }
     });
+    let mut errors = history.group_errors.clone();
+    if !history.has_groups {
+        errors.push("the groups have not been sampled yet".to_owned());
+    }
     List {
         me: cluster.me(),
         sample_ms: SAMPLE_MS,
         groups: rows.collect(),
         found: found().count(),
         count: history.groups_count.max(history.groups.len()),
-        errors: history.group_errors.clone(),
+        errors,
     }
 }
 

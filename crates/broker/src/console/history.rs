@@ -55,6 +55,8 @@ pub(super) struct History {
     pub(super) group_errors: Vec<String>,
     /// Total number of groups, including untracked ones.
     pub(super) groups_count: usize,
+    /// Whether the groups have been sampled at least once.
+    pub(super) has_groups: bool,
 }
 
 /// A topic's offsets and produce rate.

@@ -89,6 +89,9 @@ impl View {
         console: &Arc<Console>,
         cluster: &Overview,
     ) -> Result<Vec<u8>, ApiError> {
+        if let View::Groups { .. } | View::Topics { .. } | View::Topic { .. } = self {
+            console.await_groups().await;
+        }
         let make: &(dyn Fn() -> Vec<u8> + Sync) = match self {
             View::Timeline => return Ok(encoded(&timeline::page(console, cluster).await)),
             View::Topic { name, from } => {

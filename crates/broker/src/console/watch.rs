@@ -20,6 +20,8 @@ use timberline_node::{Overview, PositionQuery, Task};
 const EVENTS_TIMEOUT: Duration = Duration::from_millis(400);
 /// Delay after a poll triggered by an event.
 const POLL_PAUSE: Duration = Duration::from_millis(50);
+/// How long a page waits for the first sample.
+const FIRST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long sampling continues after the last viewer leaves.
 const SAMPLING_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a single request counts as an active viewer.
@@ -189,8 +191,19 @@ impl Console {
         tokio::join!(
             self.sample_brokers(cluster),
             self.sample_topics(cluster),
-            self.sample_groups(cluster)
+            async {
+                self.sample_groups(cluster).await;
+                self.history.lock().has_groups = true;
+            }
         );
+    }
+
+    /// Waits briefly for the first sample of the groups, before which there would seem to be none.
+    pub(super) async fn await_groups(&self) {
+        let deadline = Instant::now() + FIRST_SAMPLE_TIMEOUT;
+        while !self.history.lock().has_groups && Instant::now() < deadline {
+            tokio::time::sleep(POLL_PAUSE).await;
+        }
     }
 
     async fn sample_brokers(&self, cluster: &Overview) {
@@ -247,7 +260,10 @@ impl Console {
 
     async fn sample_groups(&self, cluster: &Overview) {
         let listed = cluster.call(v1::ListGroupsRequest::default());
-        let Ok(listed) = listed.await else { return };
+        let listed = match listed.await {
+            Ok(listed) => listed,
+            Err(error) => return self.history.lock().group_errors = vec![error.message],
+        };
         let count = listed.groups.len();
         let ids = listed.groups.into_iter().map(|one| one.group_id);
         let ids: Vec<String> = ids.take(GROUPS_MAX).collect();

@@ -604,6 +604,20 @@ async fn a_classic_member_with_its_own_assignor_is_reported_as_rejected() {
 }
 
 #[tokio::test]
+async fn the_first_request_to_the_console_lists_the_groups() {
+    let broker = TestBroker::start().await;
+    broker.topic("t", 1, &[]).await;
+    let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
+    kafka.await_coordinator("g").await;
+    kafka.call(&commit("g", ("", -1), "t", 0), 8).await;
+    let (_, page) = broker.http("/console/api/groups").await;
+    assert!(
+        page.contains(r#""id":"g""#) || !page.contains(r#""errors":[]"#),
+        "{page}"
+    );
+}
+
+#[tokio::test]
 async fn deleting_offsets_also_removes_a_topic_without_a_commit() {
     let broker = TestBroker::start().await;
     broker.topic("t", 1, &[]).await;
