@@ -108,6 +108,7 @@ fn read_private(path: &Path) -> Result<String, OpenError> {
 /// profiles, only `[default]` counts.
 fn parse(text: &str) -> Result<Vec<(String, String)>, &'static str> {
     let (mut profiles, mut profile) = (BTreeMap::<_, Vec<_>>::new(), "default");
+    let mut has_profiles = false;
     for line in text
         .trim_start_matches('\u{feff}')
         .split(['\n', '\r'])
@@ -116,11 +117,12 @@ fn parse(text: &str) -> Result<Vec<(String, String)>, &'static str> {
         if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             profile = name.trim().trim_start_matches("profile ").trim();
             profiles.entry(profile).or_default();
+            has_profiles = true;
         } else if !line.starts_with(['#', ';']) && line.contains('=') {
-            profiles
-                .entry(profile)
-                .or_default()
-                .extend(assignments(line));
+            // In a profile, a semicolon begins a comment, not another command.
+            let limit = if has_profiles { 1 } else { usize::MAX };
+            let pairs = assignments(line).into_iter().take(limit);
+            profiles.entry(profile).or_default().extend(pairs);
         }
     }
     match (profiles.remove("default"), profiles.len()) {
@@ -187,6 +189,7 @@ mod tests {
             "[work]\nkey = other\ntoken = other\n[default]\nkey = a+b/c=",
             "[default] # mine\nkey = a+b/c=\n[profile work]\ntoken = other",
             "[only]\nkey = a+b/c=",
+            "[default]\nkey=a+b/c= ; was key=old",
         ] {
             assert_eq!(
                 parse(text).unwrap(),
