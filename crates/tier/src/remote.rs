@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -423,7 +424,7 @@ impl Remote {
         }
     }
 
-    /// The largest timestamp in the objects that have retained records below `end`.
+    /// The largest timestamp of the retained records in the objects that begin below `end`.
     pub(crate) async fn max_timestamp(&self, end: i64) -> Result<Option<i64>> {
         self.checked(async {
             let view = self.view(Source::Cache).await?;
@@ -431,8 +432,22 @@ impl Remote {
                 .manifest
                 .slice(view.offsets.start..view.offsets.end.min(end))
                 .await?;
-            let max = rows.iter().map(|row| row.max_timestamp).max();
-            Ok(max.filter(|max| *max > i64::MIN))
+            let Some((first, others)) = rows.split_first() else {
+                return Ok(None);
+            };
+            let of_others = others.iter().map(|row| row.max_timestamp).max();
+            let max = AtomicI64::new(of_others.unwrap_or(i64::MIN));
+            // A trim may have deleted the first object's largest timestamp. Otherwise only the block
+            // that has it is read.
+            for floor in [first.max_timestamp, i64::MIN] {
+                let may_contain = |largest, _| largest >= floor && largest > max.load(Relaxed);
+                self.search(first.next, may_contain, |header, batch, log_start| {
+                    max.fetch_max(header.max_timestamp_from(batch, log_start)?, Relaxed);
+                    Ok(None::<()>)
+                })
+                .await?;
+            }
+            Ok(Some(max.into_inner()).filter(|max| *max > i64::MIN))
         })
         .await
     }

@@ -138,14 +138,7 @@ impl Records {
             if header.base_offset >= self.high_watermark() {
                 break;
             }
-            if header.base_offset >= start {
-                newest = newest.max(header.max_timestamp(payload));
-            } else if header.kind.has_records() && header.next_offset() > start {
-                header.visit_times(payload, start, |_, timestamp| {
-                    newest = newest.max(timestamp);
-                    None::<()>
-                })?;
-            }
+            newest = newest.max(header.max_timestamp_from(payload, start)?);
             pos += header.frame_len();
         }
         Ok(newest)
@@ -222,6 +215,24 @@ impl FrameHeader {
     /// The largest timestamp that lookups can find in the frame, or `i64::MIN` if there is none.
     pub fn max_timestamp(&self, payload: &[u8]) -> i64 {
         PayloadSummary::of(self, 0, Payload::whole(payload)).max_timestamp
+    }
+
+    /// The largest timestamp of the frame's records at or after offset `from`, or `i64::MIN`.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`] if the batch is unreadable.
+    pub fn max_timestamp_from(&self, payload: &[u8], from: i64) -> Result<i64> {
+        if self.base_offset >= from {
+            return Ok(self.max_timestamp(payload));
+        }
+        let mut newest = i64::MIN;
+        if self.kind.has_records() && self.next_offset() > from {
+            self.visit_times(payload, from, |_, timestamp| {
+                newest = newest.max(timestamp);
+                None::<()>
+            })?;
+        }
+        Ok(newest)
     }
 
     /// Returns the offset and timestamp of the frame's first record at or after both offset `from`
