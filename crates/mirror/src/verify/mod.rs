@@ -201,7 +201,9 @@ impl Mirror {
             })
         };
         found.extend(describe("end", source.end, target.end));
-        let starts = describe("start", source.start, target.start);
+        let is_compacted = tombstone_retention(settings).is_some();
+        // Compaction moves the start past superseded records. The keys show what is missing.
+        let starts = describe("start", source.start, target.start).filter(|_| !is_compacted);
         let of_source = Retention::of(|key| {
             (settings.iter().find(|item| item.key == key)).map(|item| &item.value)
         });
@@ -243,7 +245,7 @@ impl Mirror {
             [(source, only_in_source), (target, only_in_target)],
             &mut progress,
         );
-        found.extend(match tombstone_retention(settings).is_some() {
+        found.extend(match is_compacted {
             true => records::compare_latest(&mut readers, same_offsets, records::KEYS_MAX).await?,
             false => records::compare_all(&mut readers, same_offsets, copy_start).await?,
         });
