@@ -116,8 +116,8 @@ pub struct Mirror {
     not_started: BTreeSet<(Arc<str>, i32)>,
     /// Partitions that this mirror cannot copy, with the reasons.
     abandoned: BTreeMap<(Arc<str>, i32), String>,
-    /// When each topic was first missing from the source.
-    missing: BTreeMap<Arc<str>, Instant>,
+    /// When each partition was first missing from the source.
+    missing: BTreeMap<(Arc<str>, i32), Instant>,
     /// Record counts of partitions that are no longer mirrored.
     retired_counts: RecordCounts,
     groups: groups::Groups,

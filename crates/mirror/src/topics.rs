@@ -169,7 +169,7 @@ impl Mirror {
         let (mut deleted, mut restarted) = (Vec::new(), BTreeSet::new());
         for (key, item) in &self.partitions {
             if !is_in_source(key) {
-                let since = self.missing.entry(Arc::clone(&key.0));
+                let since = self.missing.entry(key.clone());
                 if since.or_insert_with(Instant::now).elapsed() >= DELETED_AFTER {
                     deleted.push(key.clone());
                     let location = format!("{}/{}", key.0, key.1);
@@ -179,7 +179,7 @@ impl Mirror {
                 }
                 continue;
             }
-            self.missing.remove(&key.0);
+            self.missing.remove(key);
             if let (Some(Halt::Temporary(why)), true) = (&item.halted, item.all_writes_completed())
             {
                 tracing::warn!(topic = %key.0, partition = key.1, why, "restarting the copy of a partition");
@@ -188,6 +188,7 @@ impl Mirror {
             }
         }
         for key in deleted {
+            self.missing.remove(&key);
             if let Some(mut item) = self.partitions.remove(&key) {
                 self.notes.extend(item.take_notes());
                 self.retired_counts.add(&item);
@@ -222,15 +223,16 @@ impl Mirror {
                     admin.add_partitions(name, count, false).await?;
                     target_topic = admin.describe_topic(name).await?;
                 }
+                // A topic that was recreated during this run can have fewer partitions.
+                let note = partition_count_note(target_topic.topic.partitions.len(), count);
+                self.differences.add(name, Vec::from_iter(note));
                 if is_new {
                     let source_settings = self.source.settings(name).await?;
                     let differences = settings::differences(&source_settings, &target_topic.config);
                     self.differences.add(name, differences);
-                    let in_target = target_topic.topic.partitions.len();
                     let mut risks =
                         settings::shorter_defaults(&source_settings, &target_topic.config);
                     risks.extend(settings::alterations(&target_topic.config));
-                    risks.extend(partition_count_note(in_target, count));
                     risks.extend(settings::size_limit_note(&source_settings));
                     self.differences.add(name, risks);
                     self.note_compaction(name, &source_settings);
