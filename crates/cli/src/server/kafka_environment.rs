@@ -11,6 +11,8 @@ use timberline_broker::config::{ConfigError, Overrides, load};
 
 use crate::kafka_settings::{self, EQUIVALENTS};
 
+const CLEANUP_POLICY: &str = "log.cleanup.policy";
+
 const SECURITY_ADVICE: &str = "Security settings are not translated. Replace them with TIMBERLINE_TLS__… and TIMBERLINE_ACCESS__… variables, or set TIMBERLINE_KAFKA_ENVIRONMENT=false if they are not meant for this broker; see docs/kafka-image.md";
 /// Larger times and sizes, such as `Long.MAX_VALUE`, stand for "forever" and "unlimited".
 const TIME_MS_MAX: i64 = 36_500 * DAY_MS;
@@ -50,9 +52,9 @@ pub(super) fn translate(
         if is_service_link(name, environment) {
             continue;
         }
-        if let Some(setting) =
-            kafka_settings::from_variable(name).filter(|_| !value.trim().is_empty())
-        {
+        // Only for the cleanup policy does an empty value have a meaning.
+        let is_set = |setting: &String| setting == CLEANUP_POLICY || !value.trim().is_empty();
+        if let Some(setting) = kafka_settings::from_variable(name).filter(is_set) {
             let variable = Variable {
                 name: name.clone(),
                 value: value.trim().to_owned(),
@@ -258,15 +260,19 @@ impl Translation {
 
     /// There is no default cleanup policy, so this keeps the records that compaction would keep.
     fn cleanup_policy(&mut self) {
-        let policy = self.take_list("log.cleanup.policy");
-        if policy.iter().any(|policy| policy != "delete") {
+        let Some(policy) = self.take(CLEANUP_POLICY).map(|variable| variable.items()) else {
+            return;
+        };
+        if policy.is_empty() {
+            self.warnings
+                .push("KAFKA_LOG_CLEANUP_POLICY is empty, which turns retention off".to_owned());
+        } else if policy.iter().any(|policy| policy != "delete") {
             self.warnings.push("KAFKA_LOG_CLEANUP_POLICY does not enable compaction; set cleanup.policy on each topic".to_owned());
-            if !policy.iter().any(|policy| policy == "delete") {
-                self.settings.extend(
-                    ["log.retention_time", "log.retention_bytes"]
-                        .map(|key| (key, "none".to_owned())),
-                );
-            }
+        }
+        if !policy.iter().any(|policy| policy == "delete") {
+            self.settings.extend(
+                ["log.retention_time", "log.retention_bytes"].map(|key| (key, "none".to_owned())),
+            );
         }
     }
 

@@ -55,6 +55,10 @@ fn common_variables_give_a_valid_configuration() {
             "listen.kafka=0.0.0.0:9092",
         ),
         (
+            "LOG_CLEANUP_POLICY= LOG_RETENTION_MS=1",
+            "log.retention_time=none",
+        ),
+        (
             "LOG_CLEANUP_POLICY=compact LOG_RETENTION_MS=1",
             "log.retention_time=none",
         ),
