@@ -8,18 +8,23 @@ const [does, bootstrap, topic, third, last] = process.argv.slice(2);
 const kafka = new Kafka({ brokers: bootstrap.split(","), clientId: "kafkajs", logLevel: logLevel.ERROR });
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
+// Sends one key at a time, which is one partition. Of several, kafkajs forgets the one whose leader moves to a broker that has
+// already answered, and reports success.
+async function send(sender, numbers, compression) {
+  for (let key = 0; key < 17; key++) {
+    const messages = numbers
+      .filter((number) => number % 17 === key)
+      .map((number) => ({ key: String(key), value: String(number), headers: { number: "yes" } }));
+    if (messages.length > 0) await sender.send({ topic, messages, compression });
+  }
+}
+
 if (does === "write") {
   const producer = kafka.producer({ idempotent: true });
   await producer.connect();
   for (let from = Number(third); from <= Number(last); from += 100) {
     const numbers = Array.from({ length: Math.min(100, Number(last) - from + 1) }, (_, at) => from + at);
-    // A key at a time, which is one partition: of several, kafkajs forgets the one whose leader moves to a broker that has already answered.
-    for (let key = 0; key < 17; key++) {
-      const messages = numbers
-        .filter((number) => number % 17 === key)
-        .map((number) => ({ key: String(key), value: String(number), headers: { number: "yes" } }));
-      if (messages.length > 0) await producer.send({ topic, messages, compression: CompressionTypes.GZIP });
-    }
+    await send(producer, numbers, CompressionTypes.GZIP);
     await pause(200);
   }
   await producer.disconnect();
@@ -44,7 +49,7 @@ if (does === "write") {
     const offset = String(numbers[0]);
     try {
       const transaction = await producer.transaction();
-      await transaction.send({ topic, messages: numbers.map((number) => ({ key: String(number % 17), value: String(number) })) });
+      await send(transaction, numbers, CompressionTypes.None);
       await transaction.sendOffsets({ consumerGroupId: topic, topics: [{ topic, partitions: [{ partition: 0, offset }] }] });
       await (regrets ? transaction.abort() : transaction.commit());
       return !regrets;
