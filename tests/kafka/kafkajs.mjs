@@ -72,6 +72,7 @@ if (does === "write") {
     await pause(100);
   }
   await producer.disconnect();
+  process.exit(); // a replaced producer or a failed admin client keeps its connections
 } else {
   const consumer = kafka.consumer({ groupId: third });
   await consumer.connect();
