@@ -381,6 +381,12 @@ pub(crate) fn diagnose_queue(
             Cause::SlowRecord.command(&queue.group_id),
         ));
     }
+    if let Some(at) = (queue.partitions.iter().filter(has_trimmed)).find(|at| at.locked == 0) {
+        gaps.push(format!(
+            "Offset {} of {}/{} was deleted before the queue finished it. Such records may not be counted as lost yet.",
+            at.start_offset, at.topic, at.partition,
+        ));
+    }
     let is_unread = |topic: &String| queue.partitions.iter().all(|at| at.topic != *topic);
     let is_kept_out = (activity.denials.iter())
         .any(|denial| queue.partitions.is_empty() || denial.topic.as_ref().is_some_and(is_unread));
@@ -504,16 +510,18 @@ mod tests {
     }
 
     #[test]
-    fn a_held_record_that_was_deleted_is_not_known_to_be_recent() {
-        let (_, found) = diagnosis(QueuePartition {
-            lag: Some(1),
-            oldest_ms: Some(0),
-            locked: 1,
-            log_start_offset: Some(1),
-            totals: Some(Default::default()),
-            ..QueuePartition::default()
-        });
-        assert_eq!(found.status, "unknown");
+    fn a_queue_with_a_deleted_unfinished_record_is_not_healthy() {
+        for locked in [0, 1] {
+            let (_, found) = diagnosis(QueuePartition {
+                lag: Some(locked),
+                oldest_ms: Some(0),
+                locked,
+                log_start_offset: Some(1),
+                totals: Some(Default::default()),
+                ..QueuePartition::default()
+            });
+            assert_eq!(found.status, "unknown");
+        }
     }
 
     #[test]
