@@ -181,6 +181,7 @@ async fn process(
     };
     let is_rejected = matches!(end, End::Exited(status) if status.code() == Some(REJECT_CODE));
     let is_lost = matches!(end, End::LockLost(_));
+    let may_be_dropped = record.is_final_attempt && record.drops_failures;
     let (outcome, result) = match end {
         End::Exited(status) if status.success() => {
             ("accepted".to_owned(), record.accept().await.map(|()| false))
@@ -212,7 +213,7 @@ async fn process(
         dropped: usize::from(!is_rejected && matches!(result, Ok(true))),
         unconfirmed: usize::from(is_lost || result.is_err()),
     };
-    let line = match result {
+    let mut line = match result {
         Err(error) => format!(
             "{name}: {outcome}, but that is not confirmed: {}",
             cause_of(&error)
@@ -223,6 +224,11 @@ async fn process(
         Ok(false) if !is_lost && (args.quiet || runner.is_none()) => return Ok(tally),
         Ok(false) => format!("{name}: {outcome}"),
     };
+    if tally.unconfirmed > 0 && may_be_dropped {
+        line = format!(
+            "warning: {line}; the record may have been dropped, because the queue has no dead-letter topic"
+        );
+    }
     let _ = write(move || writeln!(stderr(), "{line}")).await;
     Ok(tally)
 }
@@ -250,7 +256,7 @@ impl Tally {
             (0, 0) => Ok(()),
             (0, unconfirmed) => Err(Failure::failed(format!(
                 "the outcome of {} is not confirmed",
-                count(unconfirmed, "record")
+                count(unconfirmed, "attempt")
             ))),
             (dropped, _) => Err(Failure::failed(format!(
                 "the queue dropped {} after the last attempt",
