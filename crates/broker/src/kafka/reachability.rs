@@ -14,6 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use uuid::Uuid;
 
 use super::ListenerName;
+use crate::config::BrokerConfig;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -35,7 +36,7 @@ pub(super) async fn check(
     // The other listeners' addresses need not be reachable from inside, unless only this host can
     // connect to them.
     let must_respond = listener == ListenerName::Main || address.ip().is_loopback();
-    let why = problem(&session, &listener, &advertised, tls.as_deref()).await;
+    let why = problem(&session, &listener, (address, &advertised), tls.as_deref()).await;
     let Some(why) = why.filter(|why| must_respond || !why.starts_with(UNREACHABLE)) else {
         return;
     };
@@ -65,7 +66,7 @@ pub(super) async fn check(
         {
             return;
         }
-        why = problem(&session, &listener, &advertised, tls.as_deref()).await;
+        why = problem(&session, &listener, (address, &advertised), tls.as_deref()).await;
     }
     lifecycle.warnings.set(subject, None);
 }
@@ -74,7 +75,7 @@ pub(super) async fn check(
 async fn problem(
     session: &Session,
     listener: &ListenerName,
-    advertised: &str,
+    (bound, advertised): (SocketAddr, &str),
     tls: Option<&BrokerTls>,
 ) -> Option<String> {
     let (me, _) = session.local_broker();
@@ -90,6 +91,9 @@ async fn problem(
     let name = format!("address check {}", Uuid::new_v4());
     match tokio::time::timeout(TIMEOUT, reaches_self(session, advertised, &name, tls)).await {
         Ok(Ok(true)) => None,
+        Ok(Ok(false)) if may_be_mapped(session.config(), bound, advertised) => Some(format!(
+            "{UNREACHABLE} from a Kafka listener: seen from here, it is another port of this broker"
+        )),
         Ok(Ok(false)) => Some(OTHER_SERVER.to_owned()),
         // A server is listening but cannot be identified.
         Ok(Err(error)) if error.to_string().starts_with(TLS_FAILED) => {
@@ -101,6 +105,18 @@ async fn problem(
         Ok(Err(error)) => Some(format!("{UNREACHABLE}: {error}")),
         Err(_) => Some(format!("{UNREACHABLE} within {TIMEOUT:?}")),
     }
+}
+
+/// Whether an advertised address may be a port of a container's host, which inside the container is
+/// one of the broker's other listeners.
+fn may_be_mapped(config: &BrokerConfig, bound: SocketAddr, advertised: &str) -> bool {
+    let Some((host, port)) = advertised.rsplit_once(':') else {
+        return false;
+    };
+    let is_local = host == "localhost"
+        || (advertised.parse::<SocketAddr>()).is_ok_and(|address| address.ip().is_loopback());
+    let own = [config.listen.grpc, config.listen.peer, config.listen.http];
+    is_local && !bound.ip().is_loopback() && own.iter().any(|own| port.parse() == Ok(own.port()))
 }
 
 /// Whether the address leads to this broker.
@@ -124,4 +140,25 @@ async fn reaches_self(
     }
     stream.read_u32().await?;
     Ok(session.has_client(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_own_port_on_the_loopback_address_may_be_mapped() {
+        let mut config = BrokerConfig::default();
+        config.listen.peer.set_port(9093);
+        for (bound, advertised, expected) in [
+            ("0.0.0.0:29092", "localhost:9093", true),
+            ("0.0.0.0:29092", "[::1]:9093", true),
+            ("0.0.0.0:29092", "localhost:9094", false),
+            ("0.0.0.0:29092", "kafka:9093", false),
+            ("127.0.0.1:29092", "localhost:9093", false),
+        ] {
+            let found = may_be_mapped(&config, bound.parse().unwrap(), advertised);
+            assert_eq!(found, expected, "{bound} {advertised}");
+        }
+    }
 }
