@@ -504,7 +504,7 @@ impl Translation {
         }
         if voters.len() > 1 {
             let controller = controller
-                .ok_or("KAFKA_LISTENERS has no controller listener, which a cluster needs")?;
+                .ok_or("KAFKA_LISTENERS has no controller listener, which a cluster needs; set it, or Bitnami's KAFKA_CFG_LISTENERS, to a list such as PLAINTEXT://:9092,CONTROLLER://:9093")?;
             self.listen("listen.peer", &controller)?;
             let seeds: Vec<&str> = voters.iter().map(|(_, address)| *address).collect();
             self.settings.insert("cluster.seeds", seeds.join(","));
