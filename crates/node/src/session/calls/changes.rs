@@ -164,7 +164,7 @@ audited! {
     v1::DecommissionBrokerRequest => q.broker_id, dry(q.validate_only);
     v1::RemoveBrokerRequest => q.broker_id, "";
     v1::SetFeatureLevelRequest => q.level, "";
-    v1::CancelOperationRequest => q.operation_id, "";
+    v1::CancelOperationRequest => q.operation_id, subject(s, &q.operation_id).unwrap_or_default();
     v1::MovePartitionRequest => format!("{}/{}", topic(s, q.topic.as_ref()), q.partition),
         format!("brokers={}{}", list(&q.brokers), dry(q.validate_only));
     v1::ForceRecoverPartitionRequest => format!("{}/{}", topic(s, q.topic.as_ref()), q.partition),
@@ -178,7 +178,6 @@ audited! {
     v1::RestoreClusterRequest => url(&q.url).unwrap_or_default(), point(q.at_ms, q.number)
         + &flags(&[("force", q.force), ("without_users", q.without_users), ("branch", q.branch), ("download", q.download)]);
     v1::RollBackClusterRequest => "", point(q.at_ms, q.number) + &flags(&[("download", q.download)]);
-    v1::ResumeRetentionRequest => list(q.topics.iter().cloned()), flags(&[("all", q.topics.is_empty())]);
     v1::RestoreTopicRequest => format!("{} as {}", q.name, q.new_name), point(q.at_ms, q.number) + &optional("url", url(&q.url))
         + &flags(&[("download", q.download)]);
 
@@ -193,6 +192,32 @@ audited! {
 
     v1::AlterUserRequest => q.name, flags(&[("sets a password", !q.set.is_empty()), ("removes a password", !q.remove.is_empty())]);
     v1::AlterAclsRequest => format!("+{} -{}", acls(&q.add), acls(&q.remove)), "";
+}
+
+/// The broker or partition of an operation, if it is known.
+fn subject(session: &Session, operation_id: &str) -> Option<String> {
+    let table = session.node.metadata.table();
+    let operation = table.operations().get(operation_id.parse().ok()?)?;
+    let partition = operation.partition.and_then(|(topic, number)| {
+        Some(format!(
+            "{}/{number}",
+            session.node.directory.by_id(topic)?.name
+        ))
+    });
+    Some(optional("partition", partition) + &optional("broker", operation.broker))
+}
+
+impl Audited for v1::ResumeRetentionRequest {
+    fn change(&self, _: &Session) -> Option<Change> {
+        Some(Change {
+            objects: list(&self.topics),
+            details: flags(&[("all", self.topics.is_empty())]).trim().to_owned(),
+        })
+    }
+
+    fn affected(response: &Self::Response) -> String {
+        format!("resumed={}", list(&response.topics))
+    }
 }
 
 impl Audited for v1::BalanceRequest {
