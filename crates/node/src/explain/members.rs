@@ -10,7 +10,6 @@ use super::findings::{
 };
 use super::{Cause, Evidence, PartitionEvidence, RESTARTS_MIN, millis};
 use crate::base::activity::{Event, Rejection};
-use crate::base::connected::sanitize;
 
 /// Older rejections are ignored.
 const REJECTION_WINDOW: Duration = Duration::from_secs(300);
@@ -102,17 +101,10 @@ impl Evidence {
             subscriptions.any(|to| to.pattern.is_some() || to.topics.contains(topic))
                 || (self.events.iter()).any(|event| event.membership.topics.contains(topic))
         };
-        let has_joined = |rejection: &Rejection| {
-            self.events.iter().any(|event| {
-                event.at > rejection.at
-                    && event.membership.change == Change::Joined
-                    && sanitize(&event.membership.client_id) == rejection.client_id
-            })
-        };
         let rejections = self.recent_rejections();
         rejections
             .filter(|at| {
-                at.duplicate.is_none() && !(has_joined(at) && at.topics.iter().all(is_read))
+                at.duplicate.is_none() && !(at.has_joined && at.topics.iter().all(is_read))
             })
             .collect()
     }

@@ -675,6 +675,7 @@ fn a_rejection_stands_until_its_topics_have_a_reader() {
         evidence.rejections.push(Rejection {
             at: evidence.now - seconds(2),
             topics: vec![topic.into()],
+            has_joined: true,
             ..Rejection::new(("app", ""), None, "no common assignor")
         });
         add_events(&mut evidence, "owner", &[1], &[Change::Joined]);

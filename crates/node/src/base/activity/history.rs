@@ -12,6 +12,7 @@ use timberline_state::groups::parts::Tp;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Rate, Recent};
+use crate::base::connected::sanitize;
 use crate::base::log_limiter::LogLimiter;
 
 /// Maximum number of membership changes kept per group.
@@ -42,6 +43,8 @@ pub(crate) struct Rejection {
     pub(crate) message: String,
     /// The first few topics that the client wanted to read, if they are known.
     pub(crate) topics: Vec<Arc<str>>,
+    /// Whether a client with the same ID has joined since.
+    pub(crate) has_joined: bool,
 }
 
 impl Rejection {
@@ -50,6 +53,7 @@ impl Rejection {
             at: Instant::now(),
             client_id: excerpt(client.0),
             address: client.1.to_owned(),
+            has_joined: false,
             duplicate: duplicate.map(excerpt),
             message: excerpt(message),
             topics: Vec::new(),
@@ -257,6 +261,13 @@ impl Histories {
                 ),
             }
         }
+        // The event itself may be forgotten before the rejection.
+        if *change == Change::Joined
+            && let Some((_, rejections)) = self.rejections.lock().0.get_mut(group)
+        {
+            let client_id = excerpt(&sanitize(client_id));
+            (rejections.iter_mut()).for_each(|at| at.has_joined |= at.client_id == client_id);
+        }
         let (mut all, at) = (self.events.lock(), Instant::now());
         let events = all.update(Arc::clone(group), at);
         if events.len() == EVENTS_MAX {
@@ -346,5 +357,30 @@ impl Histories {
             events: events.unwrap_or_default().into(),
             progress: progress.unwrap_or_default(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_join_after_a_rejection_is_remembered_longer_than_its_event() {
+        let histories = Histories::default();
+        histories.record_rejection("g", Rejection::new(("app", "a"), None, ""));
+        histories.record_rejection("g", Rejection::new(("other", "b"), None, ""));
+        for client_id in std::iter::once("app").chain(["third"; EVENTS_MAX]) {
+            histories.record_event(MembershipEvent {
+                group: "g".into(),
+                member: "m".into(),
+                client_id: client_id.into(),
+                address: "".into(),
+                change: Change::Joined,
+                topics: Vec::new(),
+            });
+        }
+        let rejections = histories.of("g").rejections;
+        let joined = Vec::from_iter(rejections.iter().map(|at| at.has_joined));
+        assert_eq!(joined, [true, false]);
     }
 }
