@@ -137,7 +137,7 @@ pub(crate) async fn run(args: QueueArgs) -> Result<(), Failure> {
 fn failure(error: Error) -> Failure {
     let next = match error.reason() {
         Some(Reason::UnknownGroup) => {
-            "List queues with `timberline queue list`, or create one with `timberline queue create`."
+            "List queues with `timberline queue list`, and consumer groups with `timberline group list`. `timberline queue create` creates a queue under a name that neither has."
         }
         Some(Reason::GroupNotEmpty) => {
             "Stop the workers first. A Kafka client that was killed counts until its session times out."
