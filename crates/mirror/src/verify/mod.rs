@@ -228,6 +228,11 @@ impl Mirror {
                 .await?;
             // The target's frames and batches differ a little even with the same compression.
             let kept = kept.saturating_add(kept / 10);
+            // A source below its limit deletes nothing, whatever that margin.
+            let whole = (self.source)
+                .size(leader, (topic, number), source.clone(), limit)
+                .await?;
+            let kept = kept.min(whole);
             size = Some(size.map_or(kept, |size| size.min(kept)));
         }
         let only_in_source = of_source.before(copy_start, size);
@@ -245,6 +250,9 @@ impl Mirror {
             [(source, only_in_source), (target, only_in_target)],
             &mut progress,
         );
+        if is_compacted {
+            readers.read_excused_as_tombstones();
+        }
         found.extend(match is_compacted {
             true => records::compare_latest(&mut readers, same_offsets, records::KEYS_MAX).await?,
             false => records::compare_all(&mut readers, same_offsets, copy_start).await?,

@@ -22,6 +22,8 @@ struct Cursor {
     next: i64,
     buffered: VecDeque<Fingerprint>,
     deleted: Deleted,
+    /// Whether a record that retention explains becomes a tombstone, instead of being omitted.
+    keeps_excused: bool,
 }
 
 impl Cursor {
@@ -31,6 +33,7 @@ impl Cursor {
             range,
             buffered: VecDeque::new(),
             deleted,
+            keeps_excused: false,
         }
     }
 
@@ -38,12 +41,18 @@ impl Cursor {
         self.buffered.is_empty() && self.next < self.range.end
     }
 
-    fn push(&mut self, record: Fingerprint) {
-        if (self.next..self.range.end).contains(&record.offset)
-            && !self.deleted.excuses(record.offset, record.timestamp)
-        {
-            self.buffered.push_back(record);
+    /// Returns whether the record is compared.
+    fn push(&mut self, record: Fingerprint) -> bool {
+        if !(self.next..self.range.end).contains(&record.offset) {
+            return false;
         }
+        let is_excused = self.deleted.excuses(record.offset, record.timestamp);
+        match is_excused {
+            false => self.buffered.push_back(record),
+            true if self.keeps_excused => self.buffered.push_back(record.into_tombstone()),
+            true => {}
+        }
+        !is_excused
     }
 
     fn timed_out(&self, cluster: &str) -> Error {
@@ -90,6 +99,11 @@ impl<'a> Readers<'a> {
         }
     }
 
+    /// For a compacted topic, where an expired record still supersedes the earlier ones of its key.
+    pub(super) fn read_excused_as_tombstones(&mut self) {
+        (self.in_source.keeps_excused, self.in_target.keeps_excused) = (true, true);
+    }
+
     /// What was read in the source and in the target before the other's start.
     pub(super) fn into_deleted(self) -> [Deleted; 2] {
         [self.in_source.deleted, self.in_target.deleted]
@@ -124,18 +138,18 @@ impl Logs for Readers<'_> {
                         .headers
                         .iter()
                         .map(|header| (&header.key[..], header.value.as_deref()));
-                    cursor.push(Fingerprint::new(
+                    let is_compared = cursor.push(Fingerprint::new(
                         record.offset,
                         record.timestamp,
                         (&record.key, &record.value),
                         headers,
                     ));
+                    self.records += u64::from(is_compared);
                 }
                 if batch.next_offset > cursor.next {
                     (cursor.next, stalled_since) = (batch.next_offset, None);
                 }
             }
-            self.records += cursor.buffered.len() as u64;
             (self.progress)(self.records);
         }
         Ok(cursor.buffered.pop_front())

@@ -43,6 +43,14 @@ impl Fingerprint {
         }
     }
 
+    /// A record that removes this one's key.
+    pub(super) fn into_tombstone(self) -> Fingerprint {
+        Fingerprint {
+            is_tombstone: true,
+            ..self
+        }
+    }
+
     fn matches(&self, copy: &Fingerprint, same_offsets: bool) -> bool {
         // A record without a timestamp may get one when it is copied.
         self.content == copy.content
