@@ -78,8 +78,20 @@ impl<'a> IdleCheck<'a> {
         if at.lag <= Some(at.locked + at.retrying + at.dead_letters_pending) {
             return Ok(false);
         }
+        // The leader may still be reading the keys that precede a ready record. It is asked for
+        // unread records first, because they can only become ready.
+        let is_reading = !matches!(at.limit.as_deref(), Some("unfinished" | "memory"));
+        Ok(is_reading && self.has(at, RecordState::Unread).await?
+            || self.has(at, RecordState::Ready).await?)
+    }
+
+    async fn has(
+        &self,
+        at: &QueuePartition,
+        state: RecordState,
+    ) -> timberline_client::Result<bool> {
         let mut filter = RecordFilter::default();
-        filter.state = Some(RecordState::Ready);
+        filter.state = Some(state);
         match self
             .admin
             .list_queue_records(self.queue, (&at.topic, at.partition), &filter, 1)
