@@ -183,6 +183,11 @@ async fn process(
     let is_lost = matches!(end, End::LockLost(_));
     let may_be_dropped = record.is_final_attempt && record.drops_failures;
     let (outcome, result) = match end {
+        // The loss of a final attempt's lock finishes the record too.
+        End::Exited(status) if status.success() && record.is_final_attempt => (
+            "accepted".to_owned(),
+            record.accept_and_check().await.map(|()| false),
+        ),
         End::Exited(status) if status.success() => {
             ("accepted".to_owned(), record.accept().await.map(|()| false))
         }

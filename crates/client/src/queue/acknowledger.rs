@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::shared::{Pending, Shared};
+use super::shared::{Acknowledged, Pending, Shared};
 use crate::backoff::Backoff;
 use crate::connection::Connection;
 use crate::error::{Error, Result};
@@ -109,9 +109,9 @@ async fn send(shared: Arc<Shared>, address: Arc<str>, mut batch: Vec<Pending>) {
             match result_at(&response, index) {
                 Err(error) if error.is_retriable() && may_repeat => batch.push(pending),
                 Err(error) if is_repeated && is_done(&pending.acknowledgement, &error) => {
-                    drop(pending.done.send(Ok(None)))
+                    drop(pending.done.send(Ok(Acknowledged::Presumed(error))))
                 }
-                result => drop(pending.done.send(result)),
+                result => drop(pending.done.send(result.map(Acknowledged::Confirmed))),
             }
         }
         if std::mem::replace(&mut is_repeated, true) && !batch.is_empty() {

@@ -98,18 +98,23 @@ impl QueueRecord {
         async { result.await.map(drop) }
     }
 
+    fn failure(&mut self, kind: AcknowledgeType, reason: &str) -> v1::Acknowledgement {
+        let mut verdict = self.verdict(kind);
+        verdict.reason = reason.chars().take(REASON_CHARS_MAX).collect();
+        verdict
+    }
+
     /// Sends a release or a rejection, and returns whether the record is dropped.
     fn send_failure(
         mut self,
         kind: AcknowledgeType,
         reason: &str,
     ) -> impl Future<Output = Result<bool>> + use<> {
-        let mut verdict = self.verdict(kind);
-        verdict.reason = reason.chars().take(REASON_CHARS_MAX).collect();
+        let verdict = self.failure(kind, reason);
         let expected =
             self.drops_failures && (self.is_final_attempt || kind == AcknowledgeType::Reject);
         let result = self.lease.0.acknowledge(verdict, &self.address);
-        async move { Ok(result.await?.unwrap_or(expected)) }
+        async move { Ok(result.await?.confirmed()?.unwrap_or(expected)) }
     }
 
     /// Finishes the record. Once this succeeds, only a reset or a redrive delivers it again. If the
@@ -117,6 +122,14 @@ impl QueueRecord {
     pub fn accept(mut self) -> impl Future<Output = Result<()>> + use<> {
         let verdict = self.verdict(AcknowledgeType::Accept);
         self.send(verdict)
+    }
+
+    /// Like [`accept`](Self::accept), but fails if a repeated acknowledgement finds the record
+    /// finished, because it may then have become a dead letter or been dropped.
+    pub fn accept_and_check(mut self) -> impl Future<Output = Result<()>> + use<> {
+        let verdict = self.verdict(AcknowledgeType::Accept);
+        let result = self.lease.0.acknowledge(verdict, &self.address);
+        async { result.await?.confirmed().map(drop) }
     }
 
     /// Ends a failed attempt. The record is retried after the queue's back-off, or becomes a dead
@@ -127,13 +140,14 @@ impl QueueRecord {
     }
 
     /// Like [`release`](Self::release). If this was the last attempt, the dead letter has the reason.
-    pub fn fail(self, reason: &str) -> impl Future<Output = Result<()>> + use<> {
-        let result = self.fail_and_check(reason);
-        async { result.await.map(drop) }
+    pub fn fail(mut self, reason: &str) -> impl Future<Output = Result<()>> + use<> {
+        let verdict = self.failure(AcknowledgeType::Release, reason);
+        self.send(verdict)
     }
 
     /// Like [`fail`](Self::fail). Returns whether the queue has dropped the record, which depends on
-    /// its settings now, not those at the delivery.
+    /// its settings now, not those at the delivery. Fails if that is unknown, because the
+    /// acknowledgement had to be repeated and then found no lock.
     pub fn fail_and_check(self, reason: &str) -> impl Future<Output = Result<bool>> + use<> {
         self.send_failure(AcknowledgeType::Release, reason)
     }
@@ -147,12 +161,13 @@ impl QueueRecord {
 
     /// Makes the record a dead letter without further attempts. The copy has the first 256 bytes of
     /// the reason.
-    pub fn reject(self, reason: &str) -> impl Future<Output = Result<()>> + use<> {
-        let result = self.reject_and_check(reason);
-        async { result.await.map(drop) }
+    pub fn reject(mut self, reason: &str) -> impl Future<Output = Result<()>> + use<> {
+        let verdict = self.failure(AcknowledgeType::Reject, reason);
+        self.send(verdict)
     }
 
-    /// Like [`reject`](Self::reject). Returns whether the queue has dropped the record.
+    /// Like [`reject`](Self::reject). Returns whether the queue has dropped the record, and fails if
+    /// that is unknown.
     pub fn reject_and_check(self, reason: &str) -> impl Future<Output = Result<bool>> + use<> {
         self.send_failure(AcknowledgeType::Reject, reason)
     }

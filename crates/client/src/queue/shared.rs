@@ -33,8 +33,26 @@ impl Received {
 pub(super) struct Pending {
     pub(super) acknowledgement: v1::Acknowledgement,
     pub(super) address: Arc<str>,
-    /// Gets whether the queue has dropped the record, if the broker says so.
-    pub(super) done: oneshot::Sender<Result<Option<bool>>>,
+    pub(super) done: oneshot::Sender<Result<Acknowledged>>,
+}
+
+/// An acknowledgement that need not be sent again.
+pub(super) enum Acknowledged {
+    /// With whether the queue has dropped the record, if the broker says so.
+    Confirmed(Option<bool>),
+    /// A repetition failed with this error. An earlier attempt has succeeded, or the lock was lost.
+    Presumed(Error),
+}
+
+impl Acknowledged {
+    /// # Errors
+    /// It is unknown whether the acknowledgement has taken effect.
+    pub(super) fn confirmed(self) -> Result<Option<bool>> {
+        match self {
+            Acknowledged::Confirmed(is_dropped) => Ok(is_dropped),
+            Acknowledged::Presumed(error) => Err(error),
+        }
+    }
 }
 
 pub(super) struct Shared {
@@ -216,7 +234,7 @@ impl Shared {
         &self,
         acknowledgement: v1::Acknowledgement,
         address: &Arc<str>,
-    ) -> impl Future<Output = Result<Option<bool>>> + use<> {
+    ) -> impl Future<Output = Result<Acknowledged>> + use<> {
         let (done, result) = oneshot::channel();
         let _ = self.acknowledgements.send(Pending {
             acknowledgement,
@@ -230,7 +248,7 @@ impl Shared {
     pub(super) fn return_buffered(
         &self,
         age: Duration,
-    ) -> Vec<impl Future<Output = Result<Option<bool>>> + use<>> {
+    ) -> Vec<impl Future<Output = Result<Acknowledged>> + use<>> {
         let mut buffer = self.buffer.lock();
         let count = buffer.partition_point(|received| received.at.elapsed() >= age);
         let give_back = |received: Received| {
