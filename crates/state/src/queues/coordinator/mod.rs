@@ -230,6 +230,14 @@ impl ShareGroups {
                     group_id: id.clone(),
                     workers: group.workers(now),
                     topics: (group.topics().filter_map(|topic| self.topics.get(topic)))
+                        // A recreated topic gets its state only with the next sweep.
+                        .chain(
+                            (group
+                                .subscribed
+                                .iter()
+                                .filter_map(|name| self.topics.named(name)))
+                            .filter(|topic| !group.reads(topic.id)),
+                        )
                         .take(SUMMARY_TOPICS_MAX)
                         .map(|topic| topic.name.to_string())
                         .collect(),
