@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use timberline_proto::error::{ApiError, Reason};
 use timberline_state::groups::core::api::{Effect, GroupResponse, Input, Message};
 use timberline_state::groups::core::{Groups, Replay};
 use timberline_state::groups::topic::PARTITIONS;
@@ -53,6 +54,13 @@ impl GroupService {
         let groups = driver.runner.machine();
         for event in groups.take_events() {
             histories.record_event(event);
+        }
+        for group in groups.take_aborted() {
+            let cause = "its transaction was aborted by the application, or exceeded transaction.timeout.ms";
+            histories.record_failed_commit(
+                &group,
+                &ApiError::new(Reason::InvalidTransactionState, cause),
+            );
         }
         if now_ms >= self.next_sample_ms
             && let GroupResponse::Measured { groups, .. } =

@@ -75,6 +75,17 @@ impl Groups {
     pub fn take_events(&mut self) -> Vec<MembershipEvent> {
         std::mem::take(&mut self.events)
     }
+
+    /// Takes the groups whose offsets were in a transaction that has been aborted since the last call.
+    pub fn take_aborted(&mut self) -> Vec<Arc<str>> {
+        std::mem::take(&mut self.aborted)
+    }
+
+    pub(super) fn report_aborted(&mut self, group: &Arc<str>) {
+        if self.aborted.len() < EVENTS_MAX {
+            self.aborted.push(Arc::clone(group));
+        }
+    }
 }
 
 impl Group {

@@ -81,6 +81,8 @@ pub struct Groups {
     inconsistent: Inconsistencies,
     out: Output,
     events: Vec<events::MembershipEvent>,
+    /// The groups whose offsets an aborted transaction has discarded.
+    aborted: Vec<Arc<str>>,
 }
 
 /// The coordinator state available to a group.
@@ -115,6 +117,7 @@ impl Groups {
             inconsistent: Inconsistencies::default(),
             out: Output::default(),
             events: Vec::new(),
+            aborted: Vec::new(),
         }
     }
 

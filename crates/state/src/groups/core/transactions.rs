@@ -147,6 +147,9 @@ impl Groups {
             at_ms: now.wall_ms,
         });
         for id in self.producers.ended(transaction, now.wall_ms) {
+            if !commits {
+                self.report_aborted(&id);
+            }
             let _ = self.with(now, &id, |group, _| {
                 group.resolve_pending(transaction.producer, commits)
             });

@@ -73,6 +73,7 @@ fn offsets_are_resolved_regardless_of_membership_changes() {
         assert_eq!(pending(&mut world), 6);
         end(&mut world, of, commits);
         end(&mut world, of, !commits);
+        assert_eq!(world.core.take_aborted().len(), usize::from(!commits));
         world.fail_over();
         assert_eq!(pending(&mut world), 0);
         assert_eq!(world.fetch("g").unwrap()[&tp(1, 0)], 10);
