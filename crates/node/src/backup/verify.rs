@@ -128,7 +128,7 @@ pub(super) async fn run(controller: &Controller, backup: &Backup, task: &Task) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             if !has_work() {
-                task.works();
+                task.waits();
             } else if !store.is_available() {
                 match store.is_probed() {
                     true => task.fails_in_consequence("the store is unavailable"),
