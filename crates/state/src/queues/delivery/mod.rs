@@ -34,7 +34,7 @@ use std::sync::Arc;
 
 use timberline_proto::internal::{self as pb, DeliveryState};
 
-use self::changes::Changes;
+use self::changes::{Change, Changes};
 pub use self::dead_letters::{DeadLetter, DeadLetterStep, NotReopened};
 use self::keys::KeyIndex;
 use self::locks::Lock;
@@ -360,17 +360,31 @@ impl Delivery {
         }
     }
 
+    /// The offset at which indexing must pause. A record that was finished before it was indexed
+    /// cannot block its key, but returns if the leader fails before that is committed.
+    fn indexable_end(&self, from: i64) -> i64 {
+        if from >= self.end {
+            return self.end;
+        }
+        let finished = self.changes.pending().filter(|(range, change)| {
+            use DeliveryState::{Accepted, Discarded, Dropped};
+            range.end > from && matches!(change, Change::Finished(Accepted | Discarded | Dropped))
+        });
+        (finished.map(|(range, _)| range.start)).fold(self.end, i64::min)
+    }
+
     /// Indexes unfinished records in order. Returns the offset that must be loaded to continue.
     fn index_keys(&mut self, log: &impl Log) -> Option<i64> {
         if let Some(unloaded) = self.index_locked_keys(log) {
             return Some(unloaded);
         }
+        let limit = self.indexable_end(self.keys.as_ref()?.end.max(self.log_start));
         loop {
             let keys = self.keys.as_mut()?;
             // Locked and dead records may have left the log.
             let from = keys.end.max(self.log_start);
-            let Some((range, ())) = self.unfinished.within(from..self.end).next() else {
-                keys.end = self.end;
+            let Some((range, ())) = self.unfinished.within(from.min(limit)..limit).next() else {
+                keys.end = keys.end.max(limit);
                 return None;
             };
             match log.find(range.start) {

@@ -565,6 +565,23 @@ fn a_reopened_record_waits_for_a_stored_lock_of_its_key() {
 }
 
 #[test]
+fn a_record_that_finishes_before_its_key_is_read_blocks_until_the_commit() {
+    let mut queue = Queue::new(2, &[("share.ordering", "key")]);
+    queue.log.keys = 1;
+    queue.fetch(1, 10);
+    queue.delivery.store_locks(queue.now, |_| true);
+    queue.commit();
+    queue.change_leader();
+    let accept = [(0..1, Outcome::Accept)];
+    (queue.delivery)
+        .acknowledge(queue.now, Holder::Token(0), &accept)
+        .unwrap();
+    assert_eq!(queue.fetch(2, 10), []);
+    queue.commit();
+    assert_eq!(queue.fetch(2, 10), [(1, 2, 1)]);
+}
+
+#[test]
 fn a_blocking_record_in_back_off_is_preferred_to_one_that_is_ready() {
     let mut queue = Queue::new(4, &[("share.ordering", "key")]);
     queue.fetch(1, 10);
