@@ -343,8 +343,12 @@ async fn a_broker_whose_disk_hangs_is_not_ready_and_sends_admin_calls_to_others(
         cause.contains("has been stalled").then_some(())
     })
     .await;
-    let rejected = hung.admin().create_topic(create("u", 1, 3)).await;
-    let rejected = rejected.unwrap_err();
+    // The first call may find its connection closed.
+    let rejected = until("the broker answers", async || {
+        let result = hung.admin().create_topic(create("u", 1, 3)).await;
+        Some(result.unwrap_err()).filter(|status| status.code() != tonic::Code::Cancelled)
+    })
+    .await;
     assert!(
         rejected
             .message()
