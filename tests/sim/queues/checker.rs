@@ -80,6 +80,8 @@ struct Lock {
     worker: WorkerId,
     attempt: u16,
     until_ms: u64,
+    /// The expiry that a handover stores. A later renewal may never be confirmed.
+    stored_until_ms: u64,
 }
 
 pub(super) struct Checker {
@@ -126,6 +128,12 @@ impl Checker {
     pub(super) fn disconnected(&mut self, worker: WorkerId) {
         self.locks.retain(|_, lock| lock.worker != worker);
         (self.handed_over).retain(|_, (_, lock)| lock.worker != worker);
+    }
+
+    pub(super) fn begin_handover(&mut self, load: Load) {
+        for (_, lock) in self.locks.iter_mut().filter(|((of, _), _)| *of == load) {
+            lock.stored_until_ms = lock.until_ms;
+        }
     }
 
     pub(super) fn hand_over(&mut self, load: Load) {
@@ -192,6 +200,7 @@ impl Checker {
             worker,
             attempt,
             until_ms: now.mono_ms + LOCK_MS,
+            stored_until_ms: now.mono_ms + LOCK_MS,
         };
         let earlier = self.locks.insert((load, offset), lock);
         ensure!(
@@ -200,7 +209,9 @@ impl Checker {
         );
         if let Some((from, kept)) = self.handed_over.get(&offset) {
             ensure!(
-                load.term <= from.term || kept.until_ms <= now.mono_ms || self.has_clock_jumped,
+                load.term <= from.term
+                    || kept.stored_until_ms <= now.mono_ms
+                    || self.has_clock_jumped,
                 "offset {offset} is delivered although its lock was handed over"
             );
         }

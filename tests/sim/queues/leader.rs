@@ -127,6 +127,8 @@ impl World {
             delivery.is_paused = true;
             delivery.store_locks(now, |_| true);
             leader.handover = Some(delivery.barrier());
+            let load = leader.load;
+            self.checker.begin_handover(load);
         }
     }
 
