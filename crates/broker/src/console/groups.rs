@@ -77,7 +77,7 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str) -> List 
         }
     });
     let mut errors = history.group_errors.clone();
-    if !history.has_groups {
+    if !history.has_sampled_groups {
         errors.push("the groups have not been sampled yet".to_owned());
     }
     List {

@@ -56,7 +56,7 @@ pub(super) struct History {
     /// Total number of groups, including untracked ones.
     pub(super) groups_count: usize,
     /// Whether the groups have been sampled at least once.
-    pub(super) has_groups: bool,
+    pub(super) has_sampled_groups: bool,
 }
 
 /// A topic's offsets and produce rate.

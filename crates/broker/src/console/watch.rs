@@ -193,7 +193,7 @@ impl Console {
             self.sample_topics(cluster),
             async {
                 self.sample_groups(cluster).await;
-                self.history.lock().has_groups = true;
+                self.history.lock().has_sampled_groups = true;
             }
         );
     }
@@ -201,7 +201,7 @@ impl Console {
     /// Waits briefly for the first sample of the groups, before which there would seem to be none.
     pub(super) async fn await_groups(&self) {
         let deadline = Instant::now() + FIRST_SAMPLE_TIMEOUT;
-        while !self.history.lock().has_groups && Instant::now() < deadline {
+        while !self.history.lock().has_sampled_groups && Instant::now() < deadline {
             tokio::time::sleep(POLL_PAUSE).await;
         }
     }

@@ -78,8 +78,8 @@ impl<'a> IdleCheck<'a> {
         if at.lag <= Some(at.locked + at.retrying + at.dead_letters_pending) {
             return Ok(false);
         }
-        // The leader may still be reading the keys that precede a ready record. It is asked for
-        // unread records first, because they can only become ready.
+        // The leader may still be reading the keys that precede a ready record. Unread records
+        // are listed first, so that one which becomes ready between the two calls is not missed.
         let is_reading = !matches!(at.limit.as_deref(), Some("unfinished" | "memory"));
         Ok(is_reading && self.has(at, RecordState::Unread).await?
             || self.has(at, RecordState::Ready).await?)

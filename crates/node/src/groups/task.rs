@@ -56,7 +56,7 @@ impl GroupService {
             histories.record_event(event);
         }
         for group in groups.take_aborted() {
-            let cause = "its transaction was aborted by the application, or exceeded transaction.timeout.ms";
+            let cause = "its transaction was aborted, for example because it exceeded transaction.timeout.ms";
             histories.record_failed_commit(
                 &group,
                 &ApiError::new(Reason::InvalidTransactionState, cause),
