@@ -144,7 +144,10 @@ impl Relay {
         let Ok(far) = TcpStream::connect(self.peer).await else {
             return;
         };
-        let from = self.owner(from).await;
+        let from = match near.local_addr() {
+            Ok(relay) => self.owner(from, relay).await,
+            Err(_) => return,
+        };
         let _ = near.set_nodelay(true);
         let _ = far.set_nodelay(true);
         let (near_read, near_write) = near.into_split();
@@ -160,23 +163,24 @@ impl Relay {
         let _ = tokio::try_join!(outbound, back);
     }
 
-    /// The ID of the broker that owns the remote socket, or 0 for a client in this process.
-    async fn owner(&self, address: SocketAddr) -> i32 {
-        let Some(socket) = socket_at(address) else {
-            return 0;
-        };
+    /// The ID of the broker that connected `from` an address, or 0 for a client in this process.
+    async fn owner(&self, from: SocketAddr, relay: SocketAddr) -> i32 {
         for _ in 0..LOOKUPS_MAX {
-            let processes = self
-                .processes
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .clone();
-            let mut known = processes.into_iter();
-            if let Some((broker, _)) = known.find(|(_, pid)| has_socket(*pid, &socket)) {
-                return broker;
-            }
-            if has_socket(std::process::id(), &socket) {
-                return 0;
+            // The table can omit a socket if it changes while it is read.
+            let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
+            if let Some(socket) = socket_between(&table, from, relay) {
+                let processes = self
+                    .processes
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .clone();
+                let mut known = processes.into_iter();
+                if let Some((broker, _)) = known.find(|(_, pid)| has_socket(*pid, socket)) {
+                    return broker;
+                }
+                if has_socket(std::process::id(), socket) {
+                    return 0;
+                }
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -214,21 +218,23 @@ fn is_cut(cuts: &Cuts, (from, to): (i32, i32)) -> bool {
         && (cuts.get(&from).is_some_and(|cut| cut.0) || cuts.get(&to).is_some_and(|cut| cut.1))
 }
 
-/// Returns the inode, in `/proc` format, of the connected socket bound to this loopback address.
-fn socket_at(address: SocketAddr) -> Option<String> {
-    let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
-    let SocketAddr::V4(address) = address else {
-        return None;
+/// Finds a connection's inode in the text of `/proc/net/tcp`. Connections to different addresses can
+/// share a local port, so both addresses must match.
+fn socket_between(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<&str> {
+    let encode = |address| match address {
+        SocketAddr::V4(address) => {
+            let host = u32::from_ne_bytes(address.ip().octets());
+            Some(format!("{host:08X}:{:04X}", address.port()))
+        }
+        SocketAddr::V6(_) => None,
     };
-    let host = u32::from_ne_bytes(address.ip().octets());
-    let local = format!("{host:08X}:{:04X}", address.port());
+    let (local, remote) = (encode(local)?, encode(remote)?);
     let mut sockets = table.lines().map(|line| line.split_whitespace());
     // The fields of each line are: entry number, local address, remote address, state, …, inode.
     sockets.find_map(|mut fields| {
-        (fields.nth(1)? == local)
-            .then(|| fields.nth(7))
+        (fields.nth(1)? == local && fields.next()? == remote)
+            .then(|| fields.nth(6))
             .flatten()
-            .map(str::to_owned)
     })
 }
 
@@ -281,6 +287,27 @@ mod tests {
             assert!(soon.is_err(), "something got through");
             relays.cut(1, false, false);
             assert_eq!(stream.read_u8().await.unwrap(), 7);
+        }
+    }
+
+    #[tokio::test]
+    async fn connections_that_share_a_local_port_are_distinguished() {
+        let (mut local, mut connections) = (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), Vec::new());
+        for _ in 0..2 {
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+            let (socket, remote) = (TcpSocket::new_v4().unwrap(), listener.local_addr().unwrap());
+            socket.set_reuseaddr(true).unwrap();
+            socket.bind(local).unwrap();
+            local = socket.local_addr().unwrap();
+            connections.push((socket.connect(remote).await.unwrap(), remote, listener));
+        }
+        for (stream, remote, _) in &connections {
+            let file = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(stream));
+            let found = (0..LOOKUPS_MAX).find_map(|_| {
+                let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
+                socket_between(&table, local, *remote).map(|inode| format!("socket:[{inode}]"))
+            });
+            assert_eq!(found.as_deref(), std::fs::read_link(file).unwrap().to_str());
         }
     }
 
