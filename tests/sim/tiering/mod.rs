@@ -506,6 +506,12 @@ fn histories() {
     }
 }
 
+/// A leader rebuilds a manifest from a listing that omits its own upload, and later once more.
+#[test]
+fn a_rebuild_does_not_use_an_orphan_of_the_previous_term() {
+    assert_eq!(world::run(25, &settings(25)).failure, None);
+}
+
 #[test]
 fn injected_bugs_are_detected() {
     let storage = StorageBug::TIER_BUGS

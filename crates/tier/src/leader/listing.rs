@@ -56,7 +56,14 @@ impl Leader {
         let found = self.list(&objects.directory, &|_| true).await?;
         let compacted_below = self.remote.log.compaction().decision.goal.compact_below;
         let local_start = self.remote.log.segments().local_start();
-        rows.extend(of_last_history(found, compacted_below, local_start));
+        // The listing may omit the objects that say where this term began.
+        let term_start = self.term_start.filter(|_| self.extends_indexes);
+        let without_orphans = |row: Row| match term_start {
+            Some(start) if row.term < self.term => row.clip(&(0..start)),
+            _ => Some(row),
+        };
+        let found = of_last_history(found, compacted_below, local_start);
+        rows.extend(found.into_iter().filter_map(without_orphans));
         Ok(rows)
     }
 
