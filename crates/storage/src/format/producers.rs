@@ -541,6 +541,34 @@ impl Producers {
         }
         self.map.len() < count
     }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.map.is_empty()
+    }
+
+    /// A copy of the producers that have no open transaction and last wrote after `after_ms`.
+    pub(crate) fn idle_after(&self, after_ms: i64) -> Producers {
+        let idle: BTreeSet<_> = self.idle.range((after_ms, i64::MAX)..).copied().collect();
+        let copy = |(_, id): &(i64, i64)| Some((*id, Arc::clone(self.map.get(id)?)));
+        Producers {
+            map: idle.iter().filter_map(copy).collect(),
+            idle,
+            ..Producers::default()
+        }
+    }
+
+    /// Expires the idle producers of an `earlier` copy that have not written since. Returns whether
+    /// any expired.
+    pub(crate) fn expire_unchanged(&mut self, earlier: &Producers) -> bool {
+        let count = self.map.len();
+        for key @ (_, id) in &earlier.idle {
+            if self.map.get(id) == earlier.map.get(id) {
+                self.idle.remove(key);
+                self.map.remove(id);
+            }
+        }
+        self.map.len() < count
+    }
 }
 
 impl ProducerWrite {

@@ -24,6 +24,8 @@ pub(crate) struct ProducerState {
     committed: Producers,
     /// The cached encoding of `committed`.
     encoded: Option<Arc<Vec<u8>>>,
+    /// Idle producers whose last write is dated in the future, and when they were noticed.
+    ahead: Option<Box<(Producers, i64)>>,
 }
 
 impl ProducerState {
@@ -32,6 +34,7 @@ impl ProducerState {
             latest,
             committed,
             encoded: None,
+            ahead: None,
         }
     }
 
@@ -80,6 +83,27 @@ impl ProducerState {
                 self.encoded = None;
             }
         }
+    }
+
+    /// Expires producers that wrote while the clock was ahead. Their timestamps give no age, so the
+    /// age counts from when they were noticed.
+    fn expire_ahead(&mut self, ages: &Ages, config: &LogConfig) {
+        let expiry_ms = config.producer_expiry_ms;
+        let future_ms = ages.now_ms.saturating_add_unsigned(expiry_ms);
+        match self.ahead.as_deref() {
+            Some((producers, noticed_ms)) if ages.is_over(*noticed_ms, expiry_ms) => {
+                // After a restart, the reference time lags, and correct timestamps look ahead too.
+                let producers = producers.idle_after(ages.now_ms);
+                self.latest.expire_unchanged(&producers);
+                if self.committed.expire_unchanged(&producers) {
+                    self.encoded = None;
+                }
+            }
+            Some((_, noticed_ms)) if *noticed_ms <= future_ms => return,
+            _ => {}
+        }
+        let producers = self.committed.idle_after(future_ms);
+        self.ahead = (!producers.is_empty()).then(|| Box::new((producers, ages.now_ms)));
     }
 }
 
@@ -140,6 +164,8 @@ impl RaftLog {
 
     /// Expires idle producers and frees their memory, even if the log receives no writes.
     pub fn expire_producers(&self, ages: &Ages) {
-        self.state.lock().producers.expire(ages, &self.config());
+        let (config, mut state) = (self.config(), self.state.lock());
+        state.producers.expire(ages, &config);
+        state.producers.expire_ahead(ages, &config);
     }
 }

@@ -187,6 +187,33 @@ fn future_dated_records_eventually_expire() {
 }
 
 #[test]
+fn producers_that_wrote_under_a_fast_clock_expire_when_idle() {
+    let store = open(&FaultDisk::new(1)).store;
+    let log = hourly(&store);
+    let write = |id, base_sequence| {
+        let stamp = ProducerStamp {
+            id,
+            epoch: 0,
+            base_sequence,
+        };
+        let batch = batch(&["a"], 0, Some(stamp));
+        log.append_batch(1, &batch, 9_000 * DAY).unwrap();
+        commit_all(&store, &log);
+    };
+    let remaining = |now_ms| {
+        log.expire_producers(&since(now_ms));
+        log.producers().len()
+    };
+    write(1, 0);
+    write(2, 0);
+    assert_eq!(remaining(20 * DAY), 2);
+    write(2, 1);
+    assert_eq!(remaining(21 * DAY), 2);
+    assert_eq!(remaining(21 * DAY + 1), 1);
+    assert_eq!(remaining(22 * DAY + 2), 0);
+}
+
+#[test]
 fn short_retention_closes_files_sooner() {
     let disk = FaultDisk::new(46);
     let opened = open(&disk);
