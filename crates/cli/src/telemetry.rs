@@ -10,7 +10,7 @@ use timberline_broker::config::{LogFormat, nearest};
 use timberline_broker::{BrokerConfig, LogTail};
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::writer::MakeWriterExt;
+use tracing_subscriber::fmt::writer::Tee;
 
 use crate::failure::Failure;
 
@@ -45,12 +45,35 @@ pub(crate) fn start_logging(config: &BrokerConfig) -> Result<(), Failure> {
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .log_internal_errors(false)
-        .with_writer(stderr.and(LogTail::writer));
+        .with_writer(move || OneLine(Tee::new(stderr.clone(), LogTail::writer())));
     match config.logging.format {
         LogFormat::Human => builder.with_ansi(io::stderr().is_terminal()).init(),
         LogFormat::Json => builder.json().init(),
     }
     Ok(())
+}
+
+/// Escapes the control characters within an event, so that a user's text cannot start a line.
+/// The formatter writes each event at once, and has handled the escape character.
+struct OneLine<W>(W);
+
+impl<W: Write> Write for OneLine<W> {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let (text, end) = event.split_at(event.len() - usize::from(event.ends_with(b"\n")));
+        let mut line = Vec::with_capacity(event.len());
+        for byte in text {
+            match byte.is_ascii_control() && *byte != 0x1b {
+                true => line.extend(byte.escape_ascii()),
+                false => line.push(*byte),
+            }
+        }
+        line.extend(end);
+        self.0.write_all(&line).map(|()| event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
 }
 
 /// Flushes buffered log lines.
@@ -172,7 +195,16 @@ const EXPORT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {
-    use super::{misspelt_levels, with_legacy_targets};
+    use std::io::Write;
+
+    use super::{OneLine, misspelt_levels, with_legacy_targets};
+
+    #[test]
+    fn an_event_is_written_as_one_line() {
+        let mut log = OneLine(Vec::new());
+        log.write_all("denied: é\r\nINFO\n".as_bytes()).unwrap();
+        assert_eq!(log.0, "denied: é\\r\\nINFO\n".as_bytes());
+    }
 
     #[test]
     fn misspelt_levels_are_reported() {
