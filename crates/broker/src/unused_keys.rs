@@ -2,7 +2,7 @@
 
 use timberline_node::{WarningSubject, Warnings};
 
-use crate::config::{BrokerConfig, TlsUse};
+use crate::config::{AccessMode, BrokerConfig, TlsUse};
 
 pub(crate) fn warn(config: &BrokerConfig, warnings: &Warnings) {
     let (tls, access, listen) = (&config.tls, &config.access, &config.listen);
@@ -17,6 +17,16 @@ pub(crate) fn warn(config: &BrokerConfig, warnings: &Warnings) {
     let mut backup = config.backup.clone();
     backup.enable = defaults.backup.enable;
     for (key, is_unused, reason) in [
+        (
+            "access.super_users",
+            access.mode == AccessMode::Off && !access.super_users.0.is_empty(),
+            "access.mode is \"off\", which allows all requests",
+        ),
+        (
+            "access.metrics_users",
+            access.mode == AccessMode::Off && !access.metrics_users.0.is_empty(),
+            "access.mode is \"off\", which allows all requests",
+        ),
         (
             "access.token_keys_file",
             has_token_keys && is_plain,

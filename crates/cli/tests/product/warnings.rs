@@ -90,6 +90,8 @@ fn settings_of_a_feature_that_is_off_are_warnings() {
         ("TIER__ENDPOINT", "http://127.0.0.1:1", "[tier]"),
         ("BACKUP__INTERVAL", "5m", "[backup]"),
         ("CANARY__INTERVAL", "5s", "[canary]"),
+        ("ACCESS__SUPER_USERS", "admin", "access.super_users"),
+        ("ACCESS__METRICS_USERS", "scraper", "access.metrics_users"),
     ];
     let environment =
         settings.map(|(key, value, _)| (format!("TIMBERLINE_{key}"), value.to_owned()));
