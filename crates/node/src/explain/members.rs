@@ -1,5 +1,6 @@
 //! The causes that concern a group's members: why they leave and rejoin, or cannot join.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use timberline_proto::v1::GroupFinding;
@@ -96,24 +97,32 @@ impl Evidence {
     /// The other rejections, of clients that have not joined since.
     pub(super) fn rejected_joins(&self) -> Vec<&Rejection> {
         // Different applications may have the same client ID.
-        let is_read = |topic| {
-            let mut subscriptions = self.members.iter().map(|member| &member.subscription);
-            subscriptions.any(|to| to.pattern.is_some() || to.topics.contains(topic))
+        let subscriptions = || self.members.iter().map(|member| &member.subscription);
+        let has_pattern = subscriptions().any(|to| to.pattern.is_some());
+        let is_read = |topic: &Arc<str>| {
+            subscriptions().any(|to| to.topics.contains(topic))
                 || (self.events.iter()).any(|event| event.membership.topics.contains(topic))
+                || has_pattern
+                    && (self.partitions.iter()).any(|at| at.topic == **topic && at.is_subscribed)
+        };
+        let has_recovered = |at: &Rejection| {
+            at.has_joined && at.topics.iter().all(is_read) && (has_pattern || !at.has_pattern)
         };
         let rejections = self.recent_rejections();
         rejections
-            .filter(|at| {
-                at.duplicate.is_none() && !(at.has_joined && at.topics.iter().all(is_read))
-            })
+            .filter(|at| at.duplicate.is_none() && !has_recovered(at))
             .collect()
     }
 
     fn rejection_lines(&self, rejections: &[&Rejection]) -> Vec<String> {
         let line = |at: &&Rejection| {
             let ago = span(self.now.saturating_duration_since(at.at));
+            let since = match at.has_joined && at.duplicate.is_none() {
+                true => " A client with the same ID has since joined with another subscription.",
+                false => "",
+            };
             format!(
-                "{ago} ago, client {:?} at {} was rejected: {}.",
+                "{ago} ago, client {:?} at {} was rejected: {}.{since}",
                 at.client_id, at.address, at.message
             )
         };

@@ -670,11 +670,12 @@ fn records_are_lost_also_in_a_topic_without_a_subscriber() {
 
 #[test]
 fn a_rejection_stands_until_its_topics_have_a_reader() {
-    for (topic, standing) in [("t", 0), ("other", 1)] {
+    for (topic, has_pattern, standing) in [("t", false, 0), ("other", false, 1), ("t", true, 1)] {
         let mut evidence = group(1);
         evidence.rejections.push(Rejection {
             at: evidence.now - seconds(2),
             topics: vec![topic.into()],
+            has_pattern,
             has_joined: true,
             ..Rejection::new(("app", ""), None, "no common assignor")
         });

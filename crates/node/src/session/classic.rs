@@ -28,13 +28,14 @@ impl Session {
         }
     }
 
-    /// Records for `group explain` that a join was rejected or an instance ID is in use. Errors that
-    /// clients retry are ignored. The caller must have been authorized for the group.
+    /// Records for `group explain` that a join or a subscription was rejected, or that an instance ID
+    /// is in use. Errors that clients retry are ignored. The caller must have been authorized for
+    /// the group.
     pub fn record_rejection(
         &self,
         group: &str,
         instance: Option<&str>,
-        topics: &[impl AsRef<str>],
+        (topics, has_pattern): (&[impl AsRef<str>], bool),
         error: &ApiError,
     ) {
         let duplicate = match (error.reason, instance) {
@@ -56,6 +57,7 @@ impl Session {
         let existing = existing.filter(|name| self.node.directory.by_name(name.as_ref()).is_some());
         let rejection = Rejection {
             topics: existing.map(|name| name.as_ref().into()).collect(),
+            has_pattern,
             ..Rejection::new(client, duplicate, &error.message)
         };
         self.node
@@ -144,7 +146,7 @@ impl Session {
             GroupResponse::Failed(error) => {
                 let error = convert::error(&error);
                 if is_join || error.reason == Some(Reason::InstanceFenced) {
-                    self.record_rejection(group, instance.as_deref(), &topics, &error);
+                    self.record_rejection(group, instance.as_deref(), (&topics, false), &error);
                 }
                 Err(error)
             }

@@ -6,7 +6,9 @@
 use std::sync::Arc;
 
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::v1::{JoinGoAway, JoinHello, TopicPartitions, join_request, join_response};
+use timberline_proto::v1::{
+    self, JoinGoAway, JoinHello, TopicPartitions, join_request, join_response,
+};
 use timberline_state::groups::core::api::{Input, Message, Resume};
 use timberline_state::groups::core::check_group_id;
 use timberline_state::groups::subscription::Subscription;
@@ -24,8 +26,8 @@ pub struct Member {
     link: u64,
     messages: LinkReceiver,
     instance: Option<Arc<str>>,
-    /// Whether the coordinator has not responded to the join yet.
-    is_joining: bool,
+    /// The subscription of the join, until the coordinator has responded.
+    joining: Option<Subscription>,
 }
 
 impl Drop for Member {
@@ -92,7 +94,9 @@ impl Session {
         if let Some(wanted) = &hello.subscription {
             self.allow_subscription(wanted)?;
         }
-        let mut join = convert::join(hello, self.caller.address.clone())?;
+        let (group, wanted) = (hello.group_id.clone(), hello.subscription.clone());
+        let mut join = convert::join(hello, self.caller.address.clone())
+            .inspect_err(|error| self.record_invalid(&group, wanted.unwrap_or_default(), error))?;
         join.votes = votes;
         let handle = self.coordinator(&join.group).await?;
         let mut _claim = None;
@@ -101,11 +105,18 @@ impl Session {
             self.confirm_topics(&join.subscription).await?;
         }
         let group = Arc::clone(&join.group);
+        let subscription = join.subscription.clone();
         let (instance, join) = (join.instance.clone(), Box::new(join));
         let input = |link| Input::Join { link, join };
         let mut member = self.join_by(group, handle, input).await?;
-        (member.instance, member.is_joining) = (instance, true);
+        (member.instance, member.joining) = (instance, Some(subscription));
         Ok(member)
+    }
+
+    /// Records a request that was rejected before it reached the coordinator.
+    fn record_invalid(&self, group: &str, wanted: v1::Subscription, error: &ApiError) {
+        let wanted = (&wanted.topics[..], wanted.topic_pattern.is_some());
+        self.record_rejection(group, None, wanted, error);
     }
 
     /// Resumes a membership after a coordinator change. If `owned` is `None`, the member owns the
@@ -159,7 +170,7 @@ impl Session {
             link,
             messages,
             instance: None,
-            is_joining: false,
+            joining: None,
         })
     }
 
@@ -187,13 +198,18 @@ impl Member {
             // The coordinator stepped down, or this member's queue overflowed.
             return MemberEvent::Last(go_away("the group's coordinator is moving"));
         };
-        let was_joining = std::mem::take(&mut self.is_joining);
+        let joining = self.joining.take();
         if let Message::End(error) = &message {
             let (error, instance) = (convert::error(error), self.instance.as_deref());
-            if was_joining || error.reason == Some(Reason::InstanceFenced) {
-                self.session
-                    .record_rejection(&self.group, instance, &[""; 0], &error);
-            }
+            let wanted = joining
+                .as_ref()
+                .map(|to| (&to.topics[..], to.pattern.is_some()));
+            self.session.record_rejection(
+                &self.group,
+                instance,
+                wanted.unwrap_or_default(),
+                &error,
+            );
         }
         let last = matches!(message, Message::End(_));
         match convert::message(&self.session.node, message, self.handle.term) {
@@ -224,7 +240,8 @@ impl Member {
             },
             Some(join_request::Kind::Subscription(wanted)) => {
                 let waits = wanted.wait_for_topics;
-                let subscription = convert::subscription(Some(wanted))?;
+                let subscription = convert::subscription(Some(wanted.clone()))
+                    .inspect_err(|error| self.session.record_invalid(&self.group, wanted, error))?;
                 self.session.confirm_topics(&subscription).await?;
                 Input::Subscribe {
                     link,

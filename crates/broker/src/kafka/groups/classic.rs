@@ -95,7 +95,12 @@ pub(in crate::kafka) async fn join(
                 Ok(joined) => response = joined,
                 Err(cause) => {
                     let instance = request.group_instance_id.as_deref();
-                    (client.session).record_rejection(&request.group_id, instance, &topics, &cause);
+                    (client.session).record_rejection(
+                        &request.group_id,
+                        instance,
+                        (&topics, false),
+                        &cause,
+                    );
                     response.error_code = code(&cause).number();
                 }
             }

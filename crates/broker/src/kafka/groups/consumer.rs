@@ -184,13 +184,12 @@ pub(in crate::kafka) async fn heartbeat(
     Ok(response.unwrap_or_else(|cause| {
         if allowed.is_ok() {
             client.members().remove(&name);
-            if request.member_epoch == JOIN_EPOCH {
-                let instance = request.instance_id.as_deref();
-                let topics = request
-                    .subscribed_topic_names
-                    .as_deref()
-                    .unwrap_or_default();
-                (client.session).record_rejection(&request.group_id, instance, topics, &cause);
+            let wanted = subscription(&request);
+            if request.member_epoch == JOIN_EPOCH || wanted.is_some() {
+                let (instance, wanted) =
+                    (request.instance_id.as_deref(), wanted.unwrap_or_default());
+                let wanted = (&wanted.topics[..], wanted.topic_pattern.is_some());
+                (client.session).record_rejection(&request.group_id, instance, wanted, &cause);
             }
         }
         let code = match cause.reason {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_state::groups::core::api::Measured;
-use timberline_state::groups::core::events::{Change, MembershipEvent};
+use timberline_state::groups::core::events::{Change, MembershipEvent, TOPICS_MAX};
 use timberline_state::groups::parts::Tp;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -17,6 +17,8 @@ use crate::base::log_limiter::LogLimiter;
 
 /// Maximum number of membership changes kept per group.
 const EVENTS_MAX: usize = 32;
+/// Maximum number of topics kept of a change other than the latest.
+const EARLIER_TOPICS_MAX: usize = 4;
 const REJECTIONS_MAX: usize = 8;
 /// Maximum characters kept of a reason that a client gives.
 const REASON_CHARS_MAX: usize = 120;
@@ -43,6 +45,8 @@ pub(crate) struct Rejection {
     pub(crate) message: String,
     /// The first few topics that the client wanted to read, if they are known.
     pub(crate) topics: Vec<Arc<str>>,
+    /// Whether the client wanted to read the topics that match a pattern.
+    pub(crate) has_pattern: bool,
     /// Whether a client with the same ID has joined since.
     pub(crate) has_joined: bool,
 }
@@ -53,6 +57,7 @@ impl Rejection {
             at: Instant::now(),
             client_id: excerpt(client.0),
             address: client.1.to_owned(),
+            has_pattern: false,
             has_joined: false,
             duplicate: duplicate.map(excerpt),
             message: excerpt(message),
@@ -159,6 +164,8 @@ pub(crate) struct FailedCommit {
 pub(crate) struct GroupHistory {
     /// Oldest first.
     pub(crate) events: Vec<Event>,
+    /// The topics of members that have left.
+    pub(crate) former_topics: BTreeSet<Arc<str>>,
     pub(crate) rejections: Vec<Rejection>,
     pub(crate) progress: HashMap<Tp, Progress>,
     /// When and why a commit has last failed.
@@ -169,6 +176,7 @@ pub(crate) struct GroupHistory {
 #[derive(Default)]
 pub(crate) struct Histories {
     events: Mutex<Recent<Arc<str>, VecDeque<Event>, 512>>,
+    former_topics: Mutex<Recent<Arc<str>, BTreeSet<Arc<str>>, 512>>,
     /// Reasons for imminent changes, by a hash of the group and member IDs.
     reasons: Mutex<Recent<u64, String, 256>>,
     /// By partition of the groups topic.
@@ -268,8 +276,21 @@ impl Histories {
             let client_id = excerpt(&sanitize(client_id));
             (rejections.iter_mut()).for_each(|at| at.has_joined |= at.client_id == client_id);
         }
-        let (mut all, at) = (self.events.lock(), Instant::now());
+        let at = Instant::now();
+        if change.is_departure() {
+            let mut all = self.former_topics.lock();
+            let known = all.update(Arc::clone(group), at);
+            let room = TOPICS_MAX - known.len();
+            let new = (membership.topics.iter()).filter(|topic| !known.contains(*topic));
+            let new = Vec::from_iter(new.take(room).cloned());
+            known.extend(new);
+        }
+        let mut all = self.events.lock();
         let events = all.update(Arc::clone(group), at);
+        if let Some(previous) = events.back_mut() {
+            previous.membership.topics.truncate(EARLIER_TOPICS_MAX);
+            previous.membership.topics.shrink_to_fit();
+        }
         if events.len() == EVENTS_MAX {
             events.pop_front();
         }
@@ -301,6 +322,7 @@ impl Histories {
     /// Drops the membership changes of a deleted group.
     pub(crate) fn remove(&self, group: &str) {
         self.events.lock().0.remove(group);
+        self.former_topics.lock().0.remove(group);
         self.rejections.lock().0.remove(group);
         self.failed_commits.lock().0.remove(group);
     }
@@ -329,6 +351,9 @@ impl Histories {
 
     /// Forgets that former members read these topics, because their offsets were deleted.
     pub(crate) fn forget_topics(&self, group: &str, topics: &BTreeSet<String>) {
+        if let Some((_, former)) = self.former_topics.lock().0.get_mut(group) {
+            former.retain(|topic| !topics.contains(&**topic));
+        }
         let mut all = self.events.lock();
         for event in (all.0.get_mut(group).into_iter()).flat_map(|(_, events)| events) {
             (event.membership.topics).retain(|topic| !topics.contains(&**topic));
@@ -348,7 +373,9 @@ impl Histories {
             .values()
             .find_map(|groups| groups.get(group).cloned());
         let rejections = self.rejections.lock().0.get(group).cloned();
+        let former_topics = self.former_topics.lock().0.get(group).cloned();
         GroupHistory {
+            former_topics: former_topics.map(|(_, known)| known).unwrap_or_default(),
             failed_commit: self.failed_commits.lock().0.get(group).cloned(),
             rejections: rejections
                 .map(|(_, known)| known)
@@ -363,6 +390,22 @@ impl Histories {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_topics_of_former_members_are_remembered_longer_than_their_events() {
+        let histories = Histories::default();
+        for number in 0..=EVENTS_MAX {
+            histories.record_event(MembershipEvent {
+                group: "g".into(),
+                member: "m".into(),
+                client_id: "app".into(),
+                address: "".into(),
+                change: Change::Left,
+                topics: Vec::from_iter((0..10).map(|at| format!("{number}-{at}").into())),
+            });
+        }
+        assert_eq!(histories.of("g").former_topics.len(), 10 * (EVENTS_MAX + 1));
+    }
 
     #[test]
     fn a_join_after_a_rejection_is_remembered_longer_than_its_event() {

@@ -7,7 +7,8 @@ use super::{Context, Groups};
 
 /// Maximum number of events buffered between two calls of [`Groups::take_events`].
 const EVENTS_MAX: usize = 1024;
-const TOPICS_MAX: usize = 4;
+/// Maximum number of topics in an event.
+pub const TOPICS_MAX: usize = 1_000;
 
 /// What happened to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -66,7 +67,7 @@ pub struct MembershipEvent {
     pub client_id: Arc<str>,
     pub address: Arc<str>,
     pub change: Change,
-    /// The first few subscribed topics.
+    /// The subscribed topics, including those that match a pattern.
     pub topics: Vec<Arc<str>>,
 }
 
@@ -93,9 +94,16 @@ impl Group {
     pub(super) fn report(&self, slot: Slot, change: Change, context: &mut Context<'_>) {
         // An evicted member was reported when it was evicted.
         if let Some(member) = self.members.get(&slot).filter(|member| !member.evicted) {
+            let resolved = self.patterns.resolve(&member.subscription, context.topics);
+            let topics = resolved.into_iter().filter_map(|id| context.topics.get(id));
+            let matched = topics.map(|topic| Arc::clone(&topic.name));
+            let mut names = Vec::from_iter(matched.take(TOPICS_MAX));
+            names.extend(member.subscription.topics.iter().cloned());
+            names.sort_unstable();
+            names.dedup();
             self.push_event(
                 [&member.id, &member.client_id, &member.address],
-                &member.subscription.topics,
+                &names,
                 change,
                 context,
             );

@@ -485,11 +485,9 @@ pub(super) fn former_partitions(
     history: &GroupHistory,
 ) -> Vec<Tp> {
     // Members may have left before their first commit.
-    let departures = (history.events.iter()).filter(|event| event.membership.change.is_departure());
     let last = (history.events.last()).filter(|_| description.summary.state != GroupPhase::Stable);
-    let recent = departures
-        .chain(last)
-        .flat_map(|event| &event.membership.topics);
+    let last = last.into_iter().flat_map(|event| &event.membership.topics);
+    let recent = history.former_topics.iter().chain(last);
     let recent = recent.filter_map(|name| directory.by_name(name));
     let committed = description.offsets.iter();
     let committed: BTreeSet<_> = committed.map(|(tp, _)| convert::uuid(tp.topic)).collect();
