@@ -469,7 +469,9 @@ impl Delivery {
                 Limit::Memory
             });
         }
-        (self.blocked.count() > 0).then_some(Limit::KeyOrder)
+        // Whether a record is blocked is unknown until its key has been read.
+        let (first, _) = self.blocked.first()?;
+        (first.start < self.keys.as_ref()?.end).then_some(Limit::KeyOrder)
     }
 
     /// Whether dropping this state would lose nothing that a load does not restore, and no work is

@@ -60,16 +60,18 @@ pub enum NotAltered {
 }
 
 impl Delivery {
-    /// The record for which the first blocked record waits. If that one only needs a worker, a record
-    /// that blocks another key and is not ready is preferred.
+    /// A record for which blocked records wait. One that neither runs nor is ready is preferred,
+    /// and then one that runs.
     pub fn blocking_offset(&self) -> Option<i64> {
         /// Limits the cost, because every status report asks.
         const KEYS_MAX: usize = 100;
         let ((blocked, _), keys) = (self.blocked.first()?, self.keys.as_ref()?);
         let first = keys.blocker(blocked.start)?;
-        let mut all = std::iter::once(first).chain(keys.blockers().take(KEYS_MAX));
-        let unready = all.find(|offset| self.ready.next(*offset..offset + 1).is_none());
-        unready.or(Some(first))
+        let all = std::iter::once(first).chain(keys.blockers().take(KEYS_MAX));
+        all.min_by_key(|offset| {
+            let is_ready = self.ready.next(*offset..offset + 1).is_some();
+            (is_ready, self.locks.get(*offset).is_some())
+        })
     }
 
     /// Whether keys must still be read to tell which records are blocked.

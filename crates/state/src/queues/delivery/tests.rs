@@ -591,6 +591,15 @@ fn a_blocking_record_in_back_off_is_preferred_to_one_that_is_ready() {
 }
 
 #[test]
+fn a_blocking_record_in_back_off_is_preferred_to_one_that_runs() {
+    let mut queue = Queue::new(4, &[("share.ordering", "key")]);
+    queue.fetch(1, 10);
+    queue.end(1, 1..2, Outcome::Release(Some(60_000)));
+    assert_eq!(queue.delivery.blocking_offset(), Some(1));
+    assert_eq!(queue.delivery.limit(), Some(Limit::KeyOrder));
+}
+
+#[test]
 fn a_record_whose_key_is_unknown_is_not_listed_as_blocked() {
     let mut queue = Queue::new(1, &[("share.ordering", "key")]);
     queue.delivery.read_up_to(1);
@@ -598,6 +607,7 @@ fn a_record_whose_key_is_unknown_is_not_listed_as_blocked() {
         queue.delivery.list(0, 1, None)[0].state,
         QueueRecordState::Unread
     );
+    assert_eq!(queue.delivery.limit(), None);
 }
 
 #[test]
