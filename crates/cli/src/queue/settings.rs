@@ -7,7 +7,7 @@ use clap_complete::ArgValueCandidates;
 use serde_json::{Value, json};
 use timberline_client::{
     Admin, ApiError, ConfigChange, ConfigEntry, ConfigSource, DEAD_LETTER_TOPIC, Error, NewTopic,
-    QueueSummary, Reason, ResetTarget,
+    QueueSummary, Reason, RedriveOptions, ResetTarget,
 };
 
 use super::{failure, warn};
@@ -169,6 +169,24 @@ fn warn_of_former_dead_letters(
     {
         warn(&format!(
             "dead letters in {former} have not been redriven, and a redrive no longer finds them; to return them, set --dead-letters {former} again"
+        ));
+    }
+}
+
+/// Warns if an earlier queue with the name of a new one has left dead letters.
+async fn warn_of_inherited_dead_letters(admin: &Admin, queue: &str, topic: &str) {
+    /// Limits the search of a large shared topic.
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    let described = admin.describe_queue(queue).await;
+    if !described.is_ok_and(|queue| queue.awaiting_redrive > Some(0)) {
+        return;
+    }
+    let mut options = RedriveOptions::default();
+    (options.dry_run, options.limit) = (true, Some(1));
+    let found = tokio::time::timeout(TIMEOUT, admin.redrive_selection(queue, &options)).await;
+    if matches!(found, Ok(Ok(found)) if found.matched > 0) {
+        warn(&format!(
+            "{topic} has dead letters of an earlier queue {queue}; a redrive runs their jobs again, even those that it has returned before, unless --since excludes them"
         ));
     }
 }
@@ -352,6 +370,9 @@ pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
     }
     let entries = admin.describe_queue_config(queue).await?;
     warn_of_failures(&admin, queue, &entries).await;
+    if let (None, Some(topic)) = (&known, dead_letter_topic(&entries)) {
+        warn_of_inherited_dead_letters(&admin, queue, topic).await;
+    }
     let awaiting = known.as_ref().and_then(|queue| queue.awaiting_redrive);
     warn_of_former_dead_letters(awaiting, &before, &entries);
     let value = json!({

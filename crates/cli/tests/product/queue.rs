@@ -515,6 +515,20 @@ fn dead_letters_that_a_redrive_cannot_find_are_reported() {
 }
 
 #[test]
+fn a_new_queue_warns_of_the_dead_letters_of_its_predecessor() {
+    let broker = Broker::start();
+    queue(&broker, "create q --dead-letters dead").ok();
+    broker.run_with(&["produce", "q"], "1\n").ok();
+    queue(&broker, "discard q --offset 0 --dead-letter").ok();
+    wait_for("the copy", || {
+        (describe(&broker, "q")["awaiting_redrive"] == 1).then_some(())
+    });
+    queue(&broker, "create other --dead-letters dead").ok();
+    queue(&broker, "delete q --yes").ok();
+    queue(&broker, "create q --dead-letters dead").fails(0, &["of an earlier queue"]);
+}
+
+#[test]
 fn a_worker_fails_when_the_cluster_is_gone() {
     let mut broker = Broker::start();
     queue(&broker, "create q --dead-letters dead").ok();
