@@ -22,6 +22,9 @@ const MESSAGE: &str = "__dlq.errors.message";
 /// Present only if the key, value and headers are not copied. The value says why.
 const OMITTED: &str = "__dlq.errors.content.omitted";
 const ADDED_HEADERS: usize = 7;
+/// An original's headers with the prefix are kept up to this number, so that a loop cannot make a
+/// record grow without bound.
+const INHERITED_HEADERS_MAX: usize = 10 * ADDED_HEADERS;
 
 /// A planned batch ends once it has this size.
 const BATCH_BYTES: usize = 256 << 10;
@@ -63,9 +66,10 @@ impl Origin {
     /// The original record, if the dead letter has its content.
     pub(crate) fn content(letter: &v1::Record) -> Option<v1::ProduceRecord> {
         let mut headers = letter.headers.clone();
-        let has_content = headers.iter().all(|header| header.key != OMITTED);
-        headers.retain(|header| !header.key.starts_with(PREFIX));
-        has_content.then(|| v1::ProduceRecord {
+        // The added headers come last, and begin with this one.
+        let added = headers.iter().rposition(|header| header.key == TOPIC);
+        headers.truncate(added.unwrap_or(headers.len()));
+        has_content(letter).then(|| v1::ProduceRecord {
             key: letter.key.clone(),
             value: letter.value.clone(),
             headers,
@@ -75,9 +79,8 @@ impl Origin {
 
     /// The fingerprint of the original record, or 0 if the dead letter does not have its content.
     pub(crate) fn fingerprint(letter: &v1::Record) -> u64 {
-        let has_content = letter.headers.iter().all(|header| header.key != OMITTED);
         let headers = (letter.headers.iter()).map(|header| (header.key.as_bytes(), &header.value));
-        match has_content {
+        match has_content(letter) {
             true => fingerprint([&letter.key, &letter.value], headers),
             false => 0,
         }
@@ -95,6 +98,23 @@ impl Origin {
         ]
         .map(|(key, value)| header(key, value))
     }
+}
+
+fn has_content(letter: &v1::Record) -> bool {
+    (letter.headers.last()).is_none_or(|header| header.key != OMITTED)
+}
+
+/// Drops the oldest headers with the prefix, if there are too many or the added ones need the room.
+fn limit_inherited(headers: &mut Vec<Header>, headers_max: usize) {
+    let is_inherited = |header: &Header| header.key.starts_with(PREFIX.as_bytes());
+    let inherited = headers.iter().filter(|header| is_inherited(header)).count();
+    let mut excess = (inherited.saturating_sub(INHERITED_HEADERS_MAX))
+        .max((headers.len() + ADDED_HEADERS).saturating_sub(headers_max));
+    headers.retain(|header| {
+        let is_dropped = excess > 0 && is_inherited(header);
+        excess -= usize::from(is_dropped);
+        !is_dropped
+    });
 }
 
 /// Whether a record is the original of a dead letter with this fingerprint. An unclean recovery or a
@@ -164,7 +184,7 @@ impl Copier {
             }
             let (added, mut is_crowded) = (self.origin.headers(letter), false);
             let copy = self.original(log, letter.offset)?.and_then(|mut record| {
-                (record.headers).retain(|header| !header.key.starts_with(PREFIX.as_bytes()));
+                limit_inherited(&mut record.headers, limits.max_headers_per_record);
                 record.headers.extend(added.clone());
                 let (key, value) = (record.key.as_deref(), record.value.as_deref());
                 let size = builder.encoded_len_with(self.now_ms, key, value, &record.headers);
@@ -189,5 +209,40 @@ impl Copier {
             appended.map_err(|error| from_record(&error))?;
         }
         Ok(builder)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_content_of_a_dead_letter_includes_the_headers_of_an_earlier_one() {
+        let named = |name: &&str| v1::RecordHeader {
+            key: (*name).to_owned(),
+            value: None,
+        };
+        let original = ["own", TOPIC, MESSAGE, OMITTED];
+        let letter = v1::Record {
+            headers: original
+                .iter()
+                .chain(&[TOPIC, MESSAGE])
+                .map(named)
+                .collect(),
+            ..v1::Record::default()
+        };
+        let headers = Origin::content(&letter).unwrap().headers;
+        assert_eq!(headers, Vec::from_iter(original.iter().map(named)));
+    }
+
+    #[test]
+    fn only_the_oldest_inherited_headers_are_dropped() {
+        let inherited = (0..=INHERITED_HEADERS_MAX).map(|at| header(OFFSET, at.to_string()));
+        let all = Vec::from_iter([header("own", "")].into_iter().chain(inherited));
+        for (headers_max, dropped) in [(usize::MAX, 1), (all.len(), ADDED_HEADERS)] {
+            let mut headers = all.clone();
+            limit_inherited(&mut headers, headers_max);
+            assert_eq!(headers, [&all[..1], &all[1 + dropped..]].concat());
+        }
     }
 }
