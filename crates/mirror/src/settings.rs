@@ -35,6 +35,8 @@ pub(crate) enum Origin {
     Brokers,
     /// The value is not set, so the built-in default applies.
     BuiltIn,
+    /// The value has the effect of the source's empty `cleanup.policy`.
+    EmptyPolicy,
 }
 
 /// An effective setting of a source topic.
@@ -81,18 +83,17 @@ fn alters_records(key: &str, value: &str) -> bool {
 /// Replaces an empty `cleanup.policy`, under which Kafka ignores the retention limits, with settings
 /// that also keep all records in the target.
 pub(crate) fn replace_empty_policy(settings: &mut [Setting]) {
-    let mut all = settings.iter();
-    let empty = all.find(|item| item.key == CLEANUP && item.value.trim().is_empty());
-    let Some(origin) = empty.map(|item| item.origin) else {
+    if !value_of(settings, CLEANUP).is_some_and(|policy| policy.trim().is_empty()) {
         return;
-    };
+    }
     for item in settings {
-        let value = match item.key.as_str() {
-            CLEANUP => DELETE,
-            "retention.bytes" | "retention.ms" => "-1",
-            _ => continue,
-        };
-        (item.value, item.origin) = (value.to_owned(), origin);
+        match item.key.as_str() {
+            CLEANUP => DELETE.clone_into(&mut item.value),
+            "retention.bytes" | "retention.ms" => {
+                (item.value, item.origin) = ("-1".to_owned(), Origin::EmptyPolicy);
+            }
+            _ => {}
+        }
     }
 }
 
@@ -393,9 +394,15 @@ pub(crate) fn shorter_defaults(source: &[Setting], target: &[ConfigEntry]) -> Ve
         let entry = target.iter().find(|entry| entry.key == key);
         let default = entry.map_or(built_in, |entry| &entry.default_value);
         let item = inherited(key).filter(|item| !item.is_same(default))?;
+        let origin = match item.origin {
+            Origin::EmptyPolicy => {
+                "replaces the source's empty cleanup.policy, but the target's default"
+            }
+            _ => "is the default of the source's brokers, but the target's",
+        };
         (limit(default) < limit(&item.value)).then(|| {
             format!(
-                "{key}={} is the default of the source's brokers, but the target's is {default}. {RISK}: {remedy}",
+                "{key}={} {origin} is {default}. {RISK}: {remedy}",
                 item.value
             )
         })
@@ -555,10 +562,12 @@ mod tests {
             setting("retention.ms", "3000", Origin::BuiltIn),
         ];
         replace_empty_policy(&mut source);
-        let expected = [(CLEANUP, DELETE), ("retention.ms", "-1")];
-        assert_eq!(
-            source,
-            expected.map(|(key, value)| setting(key, value, Origin::Topic))
+        let values = Vec::from_iter(source.iter().map(|item| item.value.as_str()));
+        assert_eq!(values, [DELETE, "-1"]);
+        let notes = shorter_defaults(&source, &[]);
+        assert!(
+            matches!(&notes[..], [note] if note.contains("empty cleanup.policy")),
+            "{notes:?}"
         );
     }
 
