@@ -13,6 +13,7 @@ use timberline_proto::v1::{
     AddPartitionsRequest, ConfigSource, CreateTopicRequest, DeleteTopicRequest,
     DescribeConfigRequest,
 };
+use timberline_state::topic::config as topic_config;
 
 use crate::kafka::cluster::{by_id, named, uuid};
 use crate::kafka::response::HandlerResult;
@@ -135,16 +136,7 @@ async fn create_one(
         }
     });
     let config: HashMap<String, String> = config.collect::<Result<_, _>>()?;
-    if validate_only {
-        let wanted = config.iter();
-        let wanted = wanted.map(|(name, value)| create_topics::CreatableTopicConfigs {
-            name: name.clone(),
-            value: Some(value.clone()),
-            config_source: super::configs::source(ConfigSource::Topic),
-            ..create_topics::CreatableTopicConfigs::default()
-        });
-        result.configs = Some(wanted.collect());
-    }
+    let requested = validate_only.then(|| config.clone());
     let defaults = &client.session.config().kafka;
     let partitions = match topic.num_partitions {
         -1 => defaults.partitions,
@@ -182,6 +174,19 @@ async fn create_one(
         None => topic.replication_factor,
         Some(first) => first.broker_ids.len() as i16,
     };
+    if let Some(requested) = requested {
+        let replicas = usize::try_from(result.replication_factor).unwrap_or(1);
+        let entry = |(name, value): (String, String)| create_topics::CreatableTopicConfigs {
+            value: Some(match topic_config::key(&name) {
+                Ok(key) => key.reported(&value, replicas),
+                Err(_) => value,
+            }),
+            name,
+            config_source: super::configs::source(ConfigSource::Topic),
+            ..create_topics::CreatableTopicConfigs::default()
+        };
+        result.configs = Some(requested.into_iter().map(entry).collect());
+    }
     if let Some(info) = created.topic {
         result.topic_id = uuid(&info.topic_id);
         result.num_partitions = info.partitions.len() as i32;
