@@ -92,13 +92,13 @@ calls! {
     describe_client_quotas 0 to 1 admin::quotas::describe;
     alter_client_quotas 0 to 1 admin::quotas::alter;
     describe_configs 1 to 4 admin::configs::describe;
-    alter_configs 0 to 2 admin::configs::alter;
+    alter_configs 0 to 2 admin::config_changes::alter;
     alter_replica_log_dirs 1 to 2 admin::placement::alter_dirs;
     describe_log_dirs 1 to 4 admin::placement::log_dirs;
     create_partitions 0 to 3 admin::topics::increase_partitions;
     delete_groups 0 to 2 groups::describe::delete;
     elect_leaders 0 to 2 admin::placement::elect;
-    incremental_alter_configs 0 to 1 admin::configs::alter_incrementally;
+    incremental_alter_configs 0 to 1 admin::config_changes::alter_incrementally;
     alter_partition_reassignments 0 to 1 admin::placement::alter;
     list_partition_reassignments 0 to 0 admin::placement::list;
     offset_delete 0 to 0 groups::offsets::delete;

@@ -1,20 +1,15 @@
-//! The configuration APIs. Topic and group settings can be read and changed; broker settings
-//! that have a Kafka equivalent can be read.
+//! DescribeConfigs and ListConfigResources, for topics, groups and the broker settings that have a
+//! Kafka equivalent.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-use timberline_kafka::Code;
-use timberline_kafka::messages::{
-    alter_configs, describe_configs, incremental_alter_configs, list_config_resources,
-};
+use timberline_kafka::messages::{describe_configs, list_config_resources};
 use timberline_node::{Operation, Resource};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
-    AlterConfigRequest, AlterQueueConfigRequest, ConfigChange, ConfigEntry, ConfigSource,
-    DescribeConfigRequest, DescribeQueueConfigRequest, ListTopicsRequest,
+    ConfigEntry, ConfigSource, DescribeConfigRequest, DescribeQueueConfigRequest, ListTopicsRequest,
 };
-
 use timberline_state::topic::config::{Defaults, KEYS, majority};
 
 use super::LONG;
@@ -25,16 +20,11 @@ use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
 /// Resource types.
-const TOPIC: i8 = 2;
-const BROKER: i8 = 4;
-const GROUP: i8 = 32;
+pub(super) const TOPIC: i8 = 2;
+pub(super) const BROKER: i8 = 4;
+pub(super) const GROUP: i8 = 32;
 /// The source of a group's explicit value.
 const GROUP_SOURCE: i8 = 8;
-/// IncrementalAlterConfigs operations.
-const SET: i8 = 0;
-const DELETE: i8 = 1;
-const APPEND: i8 = 2;
-const SUBTRACT: i8 = 3;
 /// The default replication factor, given enough brokers.
 const REPLICAS: usize = 3;
 /// Configuration value types.
@@ -42,7 +32,7 @@ const BOOLEAN: i8 = 1;
 const TEXT: i8 = 2;
 const INTEGER: i8 = 3;
 const DOUBLE: i8 = 6;
-const LIST: i8 = 7;
+pub(super) const LIST: i8 = 7;
 
 /// Kafka's number for a configuration source.
 pub(super) fn source(source: ConfigSource) -> i8 {
@@ -58,7 +48,7 @@ pub(super) fn default_replicas(client: &Client) -> usize {
     client.session.brokers().len().clamp(1, REPLICAS)
 }
 
-fn kind(key: &str) -> i8 {
+pub(super) fn kind(key: &str) -> i8 {
     match key {
         "advertised.listeners"
         | "log.dirs"
@@ -183,7 +173,10 @@ fn unsupported_resource() -> ApiError {
 
 /// All keys of a group or a topic, including those normally hidden unless set, because Kafka's tools
 /// rely on them.
-async fn entries(client: &Client, (kind, name): (i8, &str)) -> Result<Vec<ConfigEntry>, ApiError> {
+pub(super) async fn entries(
+    client: &Client,
+    (kind, name): (i8, &str),
+) -> Result<Vec<ConfigEntry>, ApiError> {
     if kind == GROUP {
         let group_id = name.to_owned();
         let of_queue = client.session.call(DescribeQueueConfigRequest { group_id });
@@ -445,173 +438,6 @@ pub(super) fn normalized(key: &str, value: &str) -> String {
         }
         _ => value.trim().to_owned(),
     }
-}
-
-/// Adds values to or removes them from a comma-separated list.
-fn edit_list(now: &str, named: &str, adds: bool) -> String {
-    let named: Vec<&str> = named.split(',').map(str::trim).collect();
-    let now = now.split(',').filter(|entry| !entry.is_empty());
-    let mut values: Vec<&str> = now.filter(|entry| !named.contains(entry)).collect();
-    if adds {
-        values.extend(named);
-    }
-    values.join(",")
-}
-
-/// Changes the configuration of a topic or a group.
-async fn change(
-    client: &Client,
-    (kind, name): (i8, &str),
-    changes: Vec<ConfigChange>,
-    validate_only: bool,
-) -> (i16, Option<String>) {
-    if changes.is_empty() {
-        return (0, None);
-    }
-    if kind == BROKER {
-        let done = super::throttle::change(client, name, &changes, validate_only);
-        return done.map_or_else(|cause| error::code_and_message(&cause), |()| (0, None));
-    }
-    if kind == GROUP {
-        let alter = AlterQueueConfigRequest {
-            group_id: name.to_owned(),
-            changes,
-            validate_only,
-            ..AlterQueueConfigRequest::default()
-        };
-        let done = client.session.call(alter).await;
-        return done.map_or_else(|cause| error::code_and_message(&cause), |_| (0, None));
-    }
-    if kind != TOPIC {
-        let cause = "only topic and group configurations can be changed";
-        return error::code_and_message(&ApiError::new(Reason::InvalidArgument, cause));
-    }
-    let alter = AlterConfigRequest {
-        topic: Some(named(name)),
-        changes,
-        validate_only,
-        ..AlterConfigRequest::default()
-    };
-    match client.session.call(alter).await {
-        Ok(_) => (0, None),
-        Err(cause) => error::code_and_message(&cause),
-    }
-}
-
-/// The keys that were set on a resource at run time.
-async fn keys_set_on(client: &Client, resource: (i8, &str)) -> Result<Vec<String>, ApiError> {
-    Ok(match resource.0 {
-        TOPIC | GROUP => (entries(client, resource).await?.into_iter())
-            .filter(|entry| entry.source() == ConfigSource::Topic)
-            .map(|entry| entry.key)
-            .collect(),
-        BROKER => Vec::from_iter(super::throttle::entry(client).map(|entry| entry.name)),
-        _ => Vec::new(),
-    })
-}
-
-/// Replaces a configuration. Omitted keys revert to their defaults.
-pub(in crate::kafka) async fn alter(
-    client: &Client,
-    request: alter_configs::Request,
-    _: i16,
-) -> HandlerResult<alter_configs::Response> {
-    let mut response = alter_configs::Response::default();
-    for resource in request.resources {
-        let set = resource.configs.into_iter().map(|entry| ConfigChange {
-            value: (entry.value).map(|value| normalized(&entry.name, &value)),
-            key: entry.name,
-        });
-        let mut changes: Vec<ConfigChange> = set.collect();
-        let named: BTreeSet<String> = changes.iter().map(|entry| entry.key.clone()).collect();
-        let target = (resource.resource_type, resource.resource_name.as_str());
-        let (error_code, error_message) = match keys_set_on(client, target).await {
-            Ok(keys) => {
-                let omitted = keys.into_iter().filter(|key| !named.contains(key));
-                changes.extend(omitted.map(|key| ConfigChange { key, value: None }));
-                change(client, target, changes, request.validate_only).await
-            }
-            Err(cause) => error::code_and_message(&cause),
-        };
-        response
-            .responses
-            .push(alter_configs::AlterConfigsResourceResponse {
-                error_code,
-                error_message,
-                resource_type: resource.resource_type,
-                resource_name: resource.resource_name,
-            });
-    }
-    Ok(response)
-}
-
-/// Changes only the specified configuration keys.
-pub(in crate::kafka) async fn alter_incrementally(
-    client: &Client,
-    request: incremental_alter_configs::Request,
-    _: i16,
-) -> HandlerResult<incremental_alter_configs::Response> {
-    let invalid = |cause: String| (Code::InvalidConfig.number(), Some(cause));
-    let mut response = incremental_alter_configs::Response::default();
-    for resource in request.resources {
-        let target = (resource.resource_type, resource.resource_name.as_str());
-        let mut changes = Vec::with_capacity(resource.configs.len());
-        let mut rejection = None;
-        let mut seen = BTreeSet::new();
-        for entry in resource.configs {
-            if !seen.insert(entry.name.clone()) {
-                let cause = format!("`{}` is specified more than once", entry.name);
-                rejection = Some((Code::InvalidRequest.number(), Some(cause)));
-                break;
-            }
-            match entry.config_operation {
-                SET if entry.value.is_some() => changes.push(ConfigChange {
-                    value: (entry.value).map(|value| normalized(&entry.name, &value)),
-                    key: entry.name,
-                }),
-                DELETE => changes.push(ConfigChange {
-                    key: entry.name,
-                    value: None,
-                }),
-                SET => {
-                    let cause = format!("`{}` cannot be set to null", entry.name);
-                    rejection = Some((Code::InvalidRequest.number(), Some(cause)));
-                }
-                APPEND | SUBTRACT if kind(&entry.name) == LIST => {
-                    match entries(client, target).await {
-                        Ok(known) => {
-                            let now = known.into_iter().find(|known| known.key == entry.name);
-                            let now = now.map(|known| known.value).unwrap_or_default();
-                            let named = entry.value.unwrap_or_default();
-                            changes.push(ConfigChange {
-                                key: entry.name,
-                                value: Some(edit_list(
-                                    &now,
-                                    &named,
-                                    entry.config_operation == APPEND,
-                                )),
-                            });
-                        }
-                        Err(cause) => rejection = Some(error::code_and_message(&cause)),
-                    }
-                }
-                _ => rejection = Some(invalid(format!("`{}` is not a list", entry.name))),
-            }
-        }
-        let (error_code, error_message) = match rejection {
-            Some(rejection) => rejection,
-            None => change(client, target, changes, request.validate_only).await,
-        };
-        response
-            .responses
-            .push(incremental_alter_configs::AlterConfigsResourceResponse {
-                error_code,
-                error_message,
-                resource_type: resource.resource_type,
-                resource_name: resource.resource_name,
-            });
-    }
-    Ok(response)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Kafka's admin APIs.
 
 pub(super) mod acls;
+pub(super) mod config_changes;
 pub(super) mod configs;
 pub(super) mod placement;
 pub(super) mod quorum;
