@@ -1,31 +1,29 @@
 //! `timberline group`: consumer groups, their members, offsets and lag.
 
 mod explain;
+mod offsets;
 mod repair;
 
 use std::collections::BTreeMap;
 use std::io::{Write, stderr};
 use std::time::Duration;
 
-use clap::{ArgGroup, Args, Subcommand};
+use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 use futures::{StreamExt, stream};
 use serde_json::{Value, json};
 use timberline_client::{
-    Admin, ApiError, GroupDescription, GroupMember, GroupPartition, GroupSummary, Isolation,
-    PointChoice, Position, Reason, ResetOutcome, ResetTarget, ResetTo, TopicPartition,
-    TopicSelection,
+    Admin, GroupDescription, GroupMember, GroupPartition, GroupSummary, TopicPartition,
 };
 
-use crate::backup::positions;
+pub(crate) use self::offsets::print_reset;
 use crate::complete::{groups, topics};
-use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{Format, columns, key_values, print};
+use crate::output::{columns, key_values, print};
 use crate::signals::Signals;
-use crate::values::{From, count, parse_duration, parse_from, parse_point, show_time};
-use crate::waiting::{open_transaction, transaction_note};
+use crate::values::{count, parse_duration, show_time};
+use crate::waiting::transaction_note;
 
 /// The number of groups that a wide listing describes at a time.
 const CONCURRENT_DESCRIBES: usize = 8;
@@ -50,8 +48,8 @@ enum GroupCommand {
     Describe(DescribeArgs),
     Lag(LagArgs),
     Explain(explain::ExplainArgs),
-    Seek(SeekArgs),
-    Delete(DeleteArgs),
+    Seek(offsets::SeekArgs),
+    Delete(offsets::DeleteArgs),
     Repair(repair::RepairArgs),
 }
 
@@ -110,76 +108,14 @@ struct LagArgs {
     common: AdminArgs,
 }
 
-/// Reset a group's offsets. The group must have no members, and is created if it does not exist.
-#[derive(Debug, Args)]
-#[command(group = ArgGroup::new("where").required(true).args(["to", "by", "to_point"]))]
-#[command(
-    after_help = "Examples:\n  timberline group seek billing --to beginning --dry-run\n  timberline group seek billing --topic orders --to -1h\n  timberline group seek billing --topic orders --partition 3 --to 150000\n  timberline group seek billing --by -100\n  timberline group seek billing --to-point -2h\n\nTO is beginning, end, an offset, or a time: RFC 3339 with a zone, @UNIX_TIME, or a relative time such as -15m."
-)]
-struct SeekArgs {
-    #[arg(add = ArgValueCandidates::new(groups))]
-    group: String,
-    /// The new position: beginning, end, OFFSET or TIME.
-    #[arg(long, value_name = "TO", value_parser = parse_from, allow_hyphen_values = true)]
-    to: Option<From>,
-    /// Shift the committed offsets by N; negative values move backwards.
-    #[arg(long, value_name = "N", allow_hyphen_values = true)]
-    by: Option<i64>,
-    /// Use the offsets that the group had at this restore point: a number or a time.
-    #[arg(long, value_name = "POINT|TIME", value_parser = parse_point, allow_hyphen_values = true, conflicts_with = "committed")]
-    to_point: Option<PointChoice>,
-    /// Reset only this topic; repeatable [default: all partitions with committed offsets].
-    #[arg(long = "topic", value_name = "TOPIC", add = ArgValueCandidates::new(topics))]
-    topics: Vec<String>,
-    /// Reset only these partitions, separated by commas.
-    #[arg(
-        long = "partition",
-        value_name = "N,…",
-        value_delimiter = ',',
-        requires = "topics"
-    )]
-    partitions: Vec<i32>,
-    /// With --to end: stop before any open transaction, so that read_committed consumers receive
-    /// all of it.
-    #[arg(long, conflicts_with = "by")]
-    committed: bool,
-    /// Show the changes without applying them.
-    #[arg(long)]
-    dry_run: bool,
-    #[command(flatten)]
-    common: AdminArgs,
-}
-
-/// Delete an empty group, or a group's committed offsets for one topic.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline group delete billing
-  timberline group delete billing --topic orders --yes")]
-struct DeleteArgs {
-    #[arg(add = ArgValueCandidates::new(groups))]
-    group: String,
-    /// Delete only the offsets for this topic. No member may be subscribed to it.
-    #[arg(long, add = ArgValueCandidates::new(topics))]
-    topic: Option<String>,
-    /// Validate without making changes. The permission to delete is not checked.
-    #[arg(long)]
-    dry_run: bool,
-    /// Skip the confirmation prompt.
-    #[arg(short, long)]
-    yes: bool,
-    #[command(flatten)]
-    common: AdminArgs,
-}
-
 pub(crate) async fn run(args: GroupArgs) -> Result<(), Failure> {
     match args.command {
         GroupCommand::List(args) => list(args).await,
         GroupCommand::Describe(args) => describe(args).await,
         GroupCommand::Lag(args) => lag(args).await,
         GroupCommand::Explain(args) => explain::explain(args).await,
-        GroupCommand::Seek(args) => seek(args).await,
-        GroupCommand::Delete(args) => delete(args).await,
+        GroupCommand::Seek(args) => offsets::seek(args).await,
+        GroupCommand::Delete(args) => offsets::delete(args).await,
         GroupCommand::Repair(args) => repair::repair(args).await,
     }
 }
@@ -526,265 +462,6 @@ async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
             count(displayed.len(), "partition"),
             group.state.as_str(),
         )
-    })
-}
-
-async fn seek(args: SeekArgs) -> Result<(), Failure> {
-    let admin = args.common.admin().await?;
-    if let Some(point) = args.to_point {
-        let (group, selected) = (
-            (&*args.group, false),
-            (&args.topics[..], &args.partitions[..]),
-        );
-        let targets = positions::targets(&admin, group, point, selected).await?;
-        let outcomes = admin.reset_group_offsets(&args.group, &targets, args.dry_run);
-        return print_reset(args.common.output, outcomes.await?, args.dry_run);
-    }
-    let to = match (args.to, args.by) {
-        (Some(to), _) => to.reset_to(),
-        (None, Some(by)) => ResetTo::ShiftBy(by),
-        (None, None) => return Err(Failure::usage("specify --to or --by")),
-    };
-    let mut targets = targets(&admin, &args, to).await?;
-    match (to, args.committed) {
-        (ResetTo::Latest, true) => targets = stable_targets(&admin, targets).await?,
-        (_, true) => return Err(Failure::usage("--committed requires --to end")),
-        (ResetTo::Latest, false) => {
-            let is_reset = |topic: &str, number| {
-                targets.iter().any(|target| {
-                    target.topic == topic
-                        && (target.partitions.is_empty() || target.partitions.contains(&number))
-                })
-            };
-            if let Some(open) = open_transaction(&admin, is_reset).await {
-                let _ = writeln!(
-                    stderr(),
-                    "warning: {open}, and the group will skip its first records; add --committed to stop before it"
-                );
-            }
-        }
-        _ => {}
-    }
-    let outcomes = admin
-        .reset_group_offsets(&args.group, &targets, args.dry_run)
-        .await?;
-    print_reset(args.common.output, outcomes, args.dry_run)
-}
-
-/// Prints the outcome of a reset, and fails if any partition did.
-pub(crate) fn print_reset(
-    output: Format,
-    outcomes: Vec<ResetOutcome>,
-    dry_run: bool,
-) -> Result<(), Failure> {
-    let value = |entry: &ResetOutcome| {
-        let mut value = json!({
-            "topic": entry.topic,
-            "partition": entry.partition,
-            "before": entry.before,
-            "offset": entry.result.as_ref().ok(),
-            "changed": entry.result.is_ok() && !dry_run,
-        });
-        if let Err(error) = &entry.result {
-            value["error"] = error.message.as_str().into();
-            value["reason"] = error.reason.map(|reason| reason.as_str()).into();
-        }
-        value
-    };
-    let values = outcomes.iter().map(value).collect();
-    print(output, &values, || {
-        // If all partitions failed with the same error, report it only once, below.
-        let error = |entry: &ResetOutcome| entry.result.as_ref().err().map(|e| e.message.clone());
-        let first = outcomes.first().and_then(error);
-        if first.is_some() && outcomes.iter().all(|entry| error(entry) == first) {
-            return String::new();
-        }
-        let row = |entry: &ResetOutcome| {
-            vec![
-                entry.topic.clone(),
-                entry.partition.to_string(),
-                entry
-                    .before
-                    .map_or("-".to_owned(), |offset| offset.to_string()),
-                match &entry.result {
-                    Ok(offset) => offset.to_string(),
-                    Err(error) => error
-                        .reason
-                        .map_or("error", |reason| reason.as_str())
-                        .to_owned(),
-                },
-            ]
-        };
-        let after = if dry_run { "WOULD BE" } else { "NOW" };
-        let headers = ["TOPIC", "PARTITION", "BEFORE", after];
-        columns(&headers, &headers[1..], outcomes.iter().map(row).collect())
-    })?;
-    let failed = outcomes.into_iter().find_map(|entry| entry.result.err());
-    failed.map_or(Ok(()), |error| Err(failure_of(error)))
-}
-
-/// Replaces the targets with the last stable offsets of their partitions.
-async fn stable_targets(
-    admin: &Admin,
-    targets: Vec<ResetTarget>,
-) -> Result<Vec<ResetTarget>, Failure> {
-    let (admin, mut stable) = (admin.with_isolation(Isolation::ReadCommitted), Vec::new());
-    for ResetTarget {
-        topic,
-        mut partitions,
-        ..
-    } in targets
-    {
-        if partitions.is_empty() {
-            partitions.extend(0..admin.describe_topic(&topic).await?.topic.partitions.len() as i32);
-        }
-        let items: Vec<_> = partitions
-            .into_iter()
-            .map(|number| (number, Position::Latest))
-            .collect();
-        for end in admin.list_offsets(&topic, &items).await? {
-            stable.push(ResetTarget {
-                topic: topic.clone(),
-                partitions: vec![end.partition],
-                to: ResetTo::Offset(end.offset),
-            });
-        }
-    }
-    Ok(stable)
-}
-
-fn failure_of(error: ApiError) -> Failure {
-    timberline_client::Error::from(error).into()
-}
-
-/// The partitions to reset: those specified, or all with committed offsets.
-async fn targets(admin: &Admin, args: &SeekArgs, to: ResetTo) -> Result<Vec<ResetTarget>, Failure> {
-    if !args.topics.is_empty() {
-        let target = |topic: &String| ResetTarget {
-            topic: topic.clone(),
-            partitions: args.partitions.clone(),
-            to,
-        };
-        return Ok(args.topics.iter().map(target).collect());
-    }
-    let committed = match admin.group_offsets(&args.group, &[]).await {
-        Err(error) if error.reason() == Some(Reason::UnknownGroup) => Vec::new(),
-        response => response?,
-    };
-    let mut topics: BTreeMap<String, Vec<i32>> = BTreeMap::new();
-    for entry in committed
-        .into_iter()
-        .filter(|entry| !entry.topic.is_empty())
-    {
-        topics.entry(entry.topic).or_default().push(entry.partition);
-    }
-    if topics.is_empty() {
-        return Err(Failure::failed(format!(
-            "group {} has committed nothing, so its topics are unknown",
-            args.group
-        ))
-        .next("Specify the topics with --topic."));
-    }
-    for (topic, committed) in &topics {
-        // A topic that cannot be described fails in the reset, with its own error.
-        let described = admin.describe_topic(topic).await;
-        let all = described.map_or(0, |described| described.topic.partitions.len());
-        if all > committed.len() {
-            let others = count(all - committed.len(), "partition");
-            let _ = writeln!(
-                stderr(),
-                "warning: skipping {others} of topic {topic} without a committed offset; add --topic to move all partitions"
-            );
-        }
-    }
-    let target = |(topic, partitions)| ResetTarget {
-        topic,
-        partitions,
-        to,
-    };
-    Ok(topics.into_iter().map(target).collect())
-}
-
-async fn delete(args: DeleteArgs) -> Result<(), Failure> {
-    let client = args.common.client.connect().await?;
-    let admin = client.admin();
-    // Validate before prompting for confirmation.
-    let group = admin.describe_group(&args.group, false).await?;
-    if let Some(topic) = &args.topic {
-        client.metadata(topic).await?;
-        return delete_offsets(&admin, &args, &group, topic).await;
-    }
-    if !group.members.is_empty() {
-        let members = count(group.members.len(), "member");
-        let error = ApiError::new(
-            Reason::GroupNotEmpty,
-            format!("group {} has {members}", args.group),
-        );
-        return Err(failure_of(error));
-    }
-    if !args.dry_run {
-        if !args.yes {
-            confirm("group ID", &args.group, "delete the group and its offsets")?;
-        }
-        admin.delete_group(&args.group).await?;
-    }
-    let value = json!({"group": args.group, "deleted": !args.dry_run});
-    print(args.common.output, &value, || {
-        format!("{} {}\n", done(args.dry_run), args.group)
-    })
-}
-
-fn done(dry_run: bool) -> &'static str {
-    match dry_run {
-        true => "would delete",
-        false => "deleted",
-    }
-}
-
-async fn delete_offsets(
-    admin: &Admin,
-    args: &DeleteArgs,
-    group: &GroupDescription,
-    topic: &str,
-) -> Result<(), Failure> {
-    let committed = group.partitions.iter();
-    let committed = committed.filter(|entry| entry.topic == topic && entry.committed.is_some());
-    let mut forgotten: Vec<i32> = committed.map(|entry| entry.partition).collect();
-    let subscribers = group.members.iter().filter(|member| {
-        // A pattern shows only in the assignment.
-        let mut partitions = member.assigned.iter().chain(&member.target);
-        member.topics.iter().any(|name| name == topic) || partitions.any(|at| *at.topic == *topic)
-    });
-    if let subscribers @ 1.. = subscribers.count() {
-        let members = count(subscribers, "member");
-        let message = format!("group {} has {members} subscribed to {topic}", args.group);
-        return Err(failure_of(ApiError::new(Reason::GroupNotEmpty, message)));
-    }
-    if !args.dry_run {
-        if !args.yes {
-            confirm(
-                "group ID",
-                &args.group,
-                &format!("delete its offsets for {topic}"),
-            )?;
-        }
-        let selection = [TopicSelection::all(topic)];
-        let outcomes = admin.delete_group_offsets(&args.group, &selection).await?;
-        if let Some(error) = outcomes.iter().find_map(|entry| entry.error.clone()) {
-            return Err(failure_of(error));
-        }
-        forgotten = outcomes.iter().map(|entry| entry.partition).collect();
-    }
-    let value = json!({
-        "group": args.group,
-        "topic": topic,
-        "partitions": forgotten,
-        "deleted": !args.dry_run,
-    });
-    print(args.common.output, &value, || {
-        let offsets = count(forgotten.len(), "offset");
-        let (done, group) = (done(args.dry_run), &args.group);
-        format!("{done} {offsets} of {group} in {topic}\n")
     })
 }
 
