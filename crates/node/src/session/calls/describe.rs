@@ -178,11 +178,14 @@ pub(super) fn describe_topic(topology: &Topology, topic: &Topic) -> TopicInfo {
         let leader = topology.leader_of(topic.id, number);
         let offline = |entry: &&Replica| entry.lost || !live.contains(&entry.broker);
         let replicas = partition.replicas.iter();
+        // The leader's list may predate a broker's stop.
+        let mut in_sync = topology.in_sync_of(topic.id, number, partition);
+        in_sync.retain(|id| live.contains(id) || leader.is_some_and(|(_, leader)| leader == *id));
         PartitionInfo {
             partition: number,
             leader_id: leader.map(|(_, broker)| broker),
             leader_epoch: leader.map_or(0, |(term, _)| i32::try_from(term).unwrap_or(i32::MAX)),
-            in_sync: topology.in_sync_of(topic.id, number, partition),
+            in_sync,
             offline: brokers_of(&mut replicas.clone().filter(offline)),
             replicas: brokers_of(&mut replicas.clone()),
             adding: brokers_of(&mut partition.adding()),
