@@ -512,7 +512,7 @@ impl Evidence {
     /// Observations that are not causes.
     fn notes(&self, causes: &BTreeMap<Cause, Vec<&PartitionEvidence>>) -> Vec<String> {
         let mut notes = self.gaps.clone();
-        if let Some((at, FailedCommit { cause, .. })) = &self.failed_commit {
+        for (at, FailedCommit { cause, .. }) in &self.failed_commits {
             let ago = self.now.saturating_duration_since(*at);
             if causes
                 .values()

@@ -59,8 +59,8 @@ pub(crate) struct Evidence {
     /// Membership changes, oldest first.
     pub(crate) events: Vec<Event>,
     pub(crate) rejections: Vec<Rejection>,
-    /// When and why a commit has last failed.
-    pub(crate) failed_commit: Option<(Instant, FailedCommit)>,
+    /// When and why commits have last failed.
+    pub(crate) failed_commits: Vec<(Instant, FailedCommit)>,
     pub(crate) activity: ConsumerActivityResponse,
     /// Reasons why the group cannot be declared healthy, although they are not causes of lag.
     pub(crate) gaps: Vec<String>,
@@ -80,7 +80,7 @@ impl Evidence {
             partitions: Vec::new(),
             events: Vec::new(),
             rejections: Vec::new(),
-            failed_commit: None,
+            failed_commits: Vec::new(),
             activity: ConsumerActivityResponse::default(),
             gaps: Vec::new(),
         }
@@ -195,13 +195,13 @@ impl Evidence {
     /// Whether a commit has failed too recently for a member to be blamed.
     fn has_commit_failed(&self) -> bool {
         let is_recent = |at: Instant| self.now.saturating_duration_since(at) < self.max_delay;
-        (self.failed_commit.as_ref()).is_some_and(|(at, _)| is_recent(*at))
+        self.failed_commits.iter().any(|(at, _)| is_recent(*at))
     }
 
     /// Whether a commit has failed since the partition last advanced, other than in a rebalance.
     /// The application may then have processed its records.
     fn may_have_lost_commit(&self, partition: &PartitionEvidence) -> bool {
-        self.failed_commit.as_ref().is_some_and(|(at, failed)| {
+        self.failed_commits.iter().any(|(at, failed)| {
             let ago = self.now.saturating_duration_since(*at);
             !failed.is_of_rebalance && ago <= partition.stalled_for()
         })

@@ -346,7 +346,7 @@ fn a_member_whose_commits_fail_is_not_blamed() {
             is_of_rebalance,
         };
         let mut evidence = group(1000);
-        evidence.failed_commit = Some((evidence.now - seconds(1), failed));
+        evidence.failed_commits = vec![(evidence.now - seconds(1), failed)];
         assert!(diagnose(&evidence).notes[0].contains("rejected"));
         assert_eq!(causes(&evidence), [Cause::Unknown]);
         evidence.now += seconds(20);

@@ -230,7 +230,37 @@ impl Session {
             producer,
             participants: vec![Participant::Offsets(part)],
         };
-        self.node.transactions.request(id, input).await.map(drop)
+        let added = self.node.transactions.request(id, input).await.map(drop);
+        self.report_failure(group, added).await
+    }
+
+    /// Keeps `group explain` from blaming a record if a group's transaction has ended, for example
+    /// by its timeout, before its offsets could be added.
+    async fn report_failure<T>(
+        &self,
+        group: &str,
+        result: Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
+        const TIMEOUT: Duration = Duration::from_secs(1);
+        let of_ended = [
+            Reason::InvalidTransactionState,
+            Reason::NotInTransaction,
+            Reason::ProducerFenced,
+            Reason::UnknownTransactionalId,
+        ];
+        if let Err(error) = &result
+            && error
+                .reason
+                .is_some_and(|reason| of_ended.contains(&reason))
+        {
+            let report = self.call(pb::ReportFailedCommitRequest {
+                group_id: group.to_owned(),
+                cause: format!("in its transaction, {}", error.message),
+            });
+            // A coordinator of an older release does not know the call.
+            let _ = tokio::time::timeout(TIMEOUT, Box::pin(report)).await;
+        }
+        result
     }
 
     /// Commits offsets that take effect when the producer's transaction commits.
@@ -247,7 +277,8 @@ impl Session {
         self.allow(Operation::Write, Resource::TransactionalId(id))?;
         let part = self.node.groups.partition_of(&commit.group_id).await?;
         let part = Participant::Offsets(part);
-        let number = self.register(id, producer, &[part], epochs).await?;
+        let number = self.register(id, producer, &[part], epochs).await;
+        let number = self.report_failure(&commit.group_id, number).await?;
         let request = pb::CommitInTransactionRequest {
             commit: Some(commit),
             producer_id: producer.id,

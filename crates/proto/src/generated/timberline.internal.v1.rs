@@ -3673,6 +3673,16 @@ pub struct CommitInTransactionRequest {
     #[prost(int32, tag = "3")]
     pub number: i32,
 }
+/// Tells a group's coordinator that a producer could not add the group's offsets to its transaction.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportFailedCommitRequest {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub cause: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportFailedCommitResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PendingOffsetsRequest {
     #[prost(string, tag = "1")]

@@ -159,6 +159,9 @@ pub(crate) struct FailedCommit {
     pub(crate) is_of_rebalance: bool,
 }
 
+/// The last failed commit in a rebalance and the last other one, oldest first.
+type FailedCommits = Vec<(Instant, FailedCommit)>;
+
 /// The history of one group.
 #[derive(Default)]
 pub(crate) struct GroupHistory {
@@ -168,8 +171,7 @@ pub(crate) struct GroupHistory {
     pub(crate) former_topics: BTreeSet<Arc<str>>,
     pub(crate) rejections: Vec<Rejection>,
     pub(crate) progress: HashMap<Tp, Progress>,
-    /// When and why a commit has last failed.
-    pub(crate) failed_commit: Option<(Instant, FailedCommit)>,
+    pub(crate) failed_commits: FailedCommits,
 }
 
 /// The histories of all groups.
@@ -184,7 +186,7 @@ pub(crate) struct Histories {
     log: LogLimiter<(Arc<str>, Change)>,
     rejections: Mutex<Recent<Arc<str>, VecDeque<Rejection>, 512>>,
     rejection_log: LogLimiter<Arc<str>>,
-    failed_commits: Mutex<Recent<Arc<str>, FailedCommit, 512>>,
+    failed_commits: Mutex<Recent<Arc<str>, FailedCommits, 512>>,
     outside_commits: Mutex<Recent<Arc<str>, (), 512>>,
 }
 
@@ -229,8 +231,10 @@ impl Histories {
             cause: excerpt(&error.message),
             is_of_rebalance: (error.reason).is_some_and(|reason| of_rebalances.contains(&reason)),
         };
-        let mut all = self.failed_commits.lock();
-        *all.update(Arc::from(group), Instant::now()) = failed.clone();
+        let (mut all, now) = (self.failed_commits.lock(), Instant::now());
+        let known = all.update(Arc::from(group), now);
+        known.retain(|(_, earlier)| earlier.is_of_rebalance != failed.is_of_rebalance);
+        known.push((now, failed.clone()));
         failed
     }
 
@@ -373,10 +377,11 @@ impl Histories {
             .values()
             .find_map(|groups| groups.get(group).cloned());
         let rejections = self.rejections.lock().0.get(group).cloned();
+        let failed_commits = self.failed_commits.lock().0.get(group).cloned();
         let former_topics = self.former_topics.lock().0.get(group).cloned();
         GroupHistory {
             former_topics: former_topics.map(|(_, known)| known).unwrap_or_default(),
-            failed_commit: self.failed_commits.lock().0.get(group).cloned(),
+            failed_commits: failed_commits.map(|(_, known)| known).unwrap_or_default(),
             rejections: rejections
                 .map(|(_, known)| known)
                 .unwrap_or_default()
@@ -405,6 +410,21 @@ mod tests {
             });
         }
         assert_eq!(histories.of("g").former_topics.len(), 10 * (EVENTS_MAX + 1));
+    }
+
+    #[test]
+    fn a_failure_in_a_rebalance_does_not_replace_another() {
+        let histories = Histories::default();
+        for (reason, cause) in [
+            (Reason::InvalidArgument, "too large"),
+            (Reason::MemberFenced, "fenced"),
+            (Reason::GroupNotEmpty, "not empty"),
+        ] {
+            histories.record_failed_commit("g", &ApiError::new(reason, cause));
+        }
+        let failed = histories.of("g").failed_commits.into_iter();
+        let causes = Vec::from_iter(failed.map(|(_, failed)| failed.cause));
+        assert_eq!(causes, ["too large", "not empty"]);
     }
 
     #[test]

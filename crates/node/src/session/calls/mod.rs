@@ -186,6 +186,7 @@ calls! {
     "FindCoordinator" local Reads Describe Group(&q.group_id), v1::FindCoordinatorRequest => v1::FindCoordinatorResponse, groups::find_coordinator;
     "Commit" local Audited Read Group(&q.group_id), v1::CommitRequest => v1::CommitResponse, groups::commit;
     "internal.CommitInTransaction" local Audited Read Group(q.commit.as_ref().map_or("", |commit| &commit.group_id)), pb::CommitInTransactionRequest => v1::CommitResponse, groups::commit_in_transaction;
+    "internal.ReportFailedCommit" local Ordinary Read Group(&q.group_id), pb::ReportFailedCommitRequest => pb::ReportFailedCommitResponse, groups::report_failed_commit;
     "internal.PendingOffsets" local Reads Describe Group(&q.group_id), pb::PendingOffsetsRequest => pb::PendingOffsetsResponse, groups::pending_offsets;
     "FetchOffsets" local Reads Describe Group(&q.group_id), v1::FetchOffsetsRequest => v1::FetchOffsetsResponse, groups::fetch_offsets;
     "ResetOffsets" local Audited Read Group(&q.group_id), v1::ResetOffsetsRequest => v1::ResetOffsetsResponse, groups::reset_offsets;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures::future::BoxFuture;
-use timberline_proto::error::ApiError;
+use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_proto::v1::{self, CommitRequest, CommitResponse, CommitResult};
 use timberline_state::groups::core::api::{CommitItem, GroupResponse, Input};
@@ -145,6 +145,16 @@ fn note_outcome(
     if let Some(error) = failure {
         histories.record_failed_commit(group, &error);
     }
+}
+
+pub(super) async fn report_failed_commit(
+    session: &Session,
+    _: &Handle,
+    request: &pb::ReportFailedCommitRequest,
+) -> Result<pb::ReportFailedCommitResponse, ApiError> {
+    let error = ApiError::new(Reason::InvalidTransactionState, request.cause.clone());
+    (session.node.groups.histories).record_failed_commit(&request.group_id, &error);
+    Ok(pb::ReportFailedCommitResponse {})
 }
 
 pub(super) async fn commit_in_transaction(

@@ -195,7 +195,8 @@ pub(super) async fn explain_group(
             let cause = "the coordinator did not complete a write to its log; see `timberline cluster health`";
             let error = ApiError::new(Reason::Timeout, cause);
             let failed = (session.node.groups.histories).record_failed_commit(group, &error);
-            history.failed_commit = Some((evidence.now, failed));
+            (history.failed_commits).retain(|(_, earlier)| earlier.is_of_rebalance);
+            history.failed_commits.push((evidence.now, failed));
         }
         for tp in pending.unwrap_or_default() {
             partitions
@@ -243,7 +244,7 @@ pub(super) async fn explain_group(
     evidence.rewound_ago =
         (description.rewound_ms).map(|at_ms| explain::millis(session.node.clock.now_ms() - at_ms));
     evidence.members = description.members;
-    evidence.failed_commit = history.failed_commit;
+    evidence.failed_commits = history.failed_commits;
     (evidence.events, evidence.rejections) = (history.events, history.rejections);
     add_positions(session, partitions, &mut evidence).await;
     Ok(explain::diagnose(&evidence))

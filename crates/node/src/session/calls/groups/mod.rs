@@ -163,6 +163,14 @@ pub(super) async fn commit_in_transaction(
     session.coordinated(group, &request, false, commit).await
 }
 
+pub(super) async fn report_failed_commit(
+    session: &Session,
+    request: pb::ReportFailedCommitRequest,
+) -> Result<pb::ReportFailedCommitResponse, ApiError> {
+    let (group, report) = (&request.group_id, commit::report_failed_commit);
+    session.coordinated(group, &request, true, report).await
+}
+
 pub(super) async fn pending_offsets(
     session: &Session,
     request: pb::PendingOffsetsRequest,
