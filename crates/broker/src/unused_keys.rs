@@ -10,6 +10,7 @@ pub(crate) fn warn(config: &BrokerConfig, warnings: &Warnings) {
     let has_token_keys = access.token_keys_file.0.is_some();
     let (tier, defaults) = (&config.tier, BrokerConfig::default());
     let lacks_store = tier.url.is_empty();
+    let is_directory = tier.url.starts_with('/') || tier.url.starts_with("file:");
     let (canary, console) = (&config.canary, &config.console);
     let has_console_settings = console.write
         || console.hosts != defaults.console.hosts
@@ -51,6 +52,16 @@ pub(crate) fn warn(config: &BrokerConfig, warnings: &Warnings) {
             "tier.kms_key",
             !tier.kms_key.is_empty() && !lacks_store && !tier.url.starts_with("s3"),
             "the store is not S3",
+        ),
+        (
+            "tier.endpoint",
+            is_directory && !tier.endpoint.is_empty(),
+            "tier.url is a directory",
+        ),
+        (
+            "tier.credentials_file",
+            is_directory && tier.credentials_file.0.is_some(),
+            "tier.url is a directory",
         ),
         (
             "[backup]",

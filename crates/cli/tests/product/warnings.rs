@@ -113,13 +113,22 @@ fn settings_that_a_store_does_not_use_are_warnings() {
         "--set",
         "tier.kms_key=alias/a",
         "--set",
+        "tier.endpoint=http://127.0.0.1:1",
+        "--set",
         "backup.enable=false",
         "--set",
         "backup.retention=30d",
     ]);
     wait_for("the warning", || {
         let health = broker.run(&["cluster", "health"]).out;
-        (health.contains("tier.kms_key has no effect") && health.contains("backup.enable is false"))
+        let expected = [
+            "tier.kms_key has no effect",
+            "tier.endpoint has no effect",
+            "backup.enable is false",
+        ];
+        expected
+            .iter()
+            .all(|text| health.contains(text))
             .then_some(())
     });
 }
