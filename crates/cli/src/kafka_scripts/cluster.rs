@@ -98,6 +98,11 @@ impl Cluster {
         version: i16,
     ) -> Result<R::Response, Failure> {
         let response = self.connection.request(request, version..=version).await;
-        response.map_err(|error| Failure::failed(error.to_string()))
+        response.map_err(|error| match error {
+            timberline_mirror::Error::Unreachable { address, cause } => Failure::failed(format!(
+                "the request to {address} failed: {cause}. The broker may have stopped, or may not reach a majority of its cluster"
+            )),
+            error => Failure::failed(error.to_string()),
+        })
     }
 }
