@@ -172,6 +172,9 @@ impl Translation {
             "ssl.client.auth" => value != "none",
             "zookeeper.set.acl" => !value.eq_ignore_ascii_case("false"),
             "allow.everyone.if.no.acl.found" => !value.eq_ignore_ascii_case("true"),
+            _ if setting.ends_with(".replicas") || setting.ends_with(".replication.factor") => {
+                false
+            }
             _ if setting.ends_with("opts") => {
                 ["java.security.auth", "java.security.krb5", "javax.net.ssl"]
                     .iter()

@@ -118,6 +118,11 @@ fn other_variables_are_reported_and_open_no_port() {
 }
 
 #[test]
+fn the_replica_count_of_a_security_topic_is_no_security_setting() {
+    translated("CONFLUENT_SECURITY_EVENT_LOGGER_EXPORTER_KAFKA_TOPIC_REPLICAS=1").unwrap();
+}
+
+#[test]
 fn security_is_never_ignored_and_secrets_are_not_printed() {
     for variables in [
         "LISTENERS=ssl://:9093",
