@@ -332,6 +332,9 @@ fn configure(args: &ServerArgs, environment: &[(String, String)]) -> Result<Brok
         ConfigError::Syntax { .. } | ConfigError::UnknownKey { .. } if is_properties => {
             config_failure(error).next(PROPERTIES)
         }
+        ConfigError::Value { ref place, .. } if is_properties && place.contains(".properties") => {
+            config_failure(error).next(PROPERTIES)
+        }
         _ => config_failure(error),
     })?;
     if let Some(filter) = args
