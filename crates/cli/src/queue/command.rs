@@ -2,10 +2,12 @@
 //!
 //! Each command has a process group, which the worker kills when the command must stop. A supervisor
 //! process does that if the worker itself is killed. It learns of the groups through a pipe, whose end
-//! tells it that the worker is gone.
+//! tells it that the worker is gone. A group is known only once its command has started, so until then
+//! the supervisor recognizes the command by its input.
 
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
+use std::fmt::Display;
 use std::io::{self, BufRead, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
@@ -15,7 +17,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::json;
 use timberline_client::QueueRecord;
 use tokio::io::AsyncWriteExt;
-use tokio::process::Command;
+use tokio::net::unix::pipe;
+use tokio::process::{Child, Command};
 use tokio::signal::unix::SignalKind;
 
 use crate::failure::Failure;
@@ -35,8 +38,19 @@ fn kill(group: i32) {
     }
 }
 
-/// Runs the supervisor, if this process is one. Each line of its input is the ID of a process group
-/// that has begun, or the negative ID of one that has ended.
+/// The process groups whose leaders read one of these pipes. Only Linux can tell.
+fn readers(pipes: &HashSet<String>) -> Vec<i32> {
+    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let reader = |process: std::fs::DirEntry| {
+        let input = std::fs::read_link(process.path().join("fd/0")).ok()?;
+        pipes.get(input.to_str()?)?;
+        process.file_name().to_str()?.parse().ok()
+    };
+    processes.filter_map(reader).collect()
+}
+
+/// Runs the supervisor, if this process is one. Each line of its input adds a process group or the
+/// pipe of a starting command, or removes one with a leading `-`.
 pub(crate) fn supervise() -> Option<Result<(), Failure>> {
     std::env::args_os()
         .nth(1)
@@ -54,14 +68,15 @@ pub(crate) fn supervise() -> Option<Result<(), Failure>> {
         ]
         .map(listen)
     });
-    let mut groups = HashSet::new();
+    let mut known = HashSet::new();
     for line in io::stdin().lock().lines().map_while(Result::ok) {
-        match line.parse::<i32>() {
-            Ok(group @ 1..) => groups.insert(group),
-            ended => groups.remove(&ended.unwrap_or(0).saturating_neg()),
+        match line.strip_prefix('-') {
+            Some(ended) => known.remove(ended),
+            None => known.insert(line),
         };
     }
-    groups.into_iter().for_each(kill);
+    let groups = known.iter().filter_map(|entry| entry.parse().ok());
+    groups.chain(readers(&known)).for_each(kill);
     Some(Ok(()))
 }
 
@@ -85,7 +100,7 @@ impl Drop for Running<'_> {
         if !self.has_succeeded {
             kill(self.group);
         }
-        let _ = self.runner.tell_supervisor(-self.group);
+        let _ = self.runner.tell_supervisor(format_args!("-{}", self.group));
     }
 }
 
@@ -181,9 +196,24 @@ impl Runner {
         }))
     }
 
-    fn tell_supervisor(&self, group: i32) -> io::Result<()> {
+    fn tell_supervisor(&self, line: impl Display) -> io::Result<()> {
         // One short write to a pipe is atomic.
-        (&self.supervisor).write_all(format!("{group}\n").as_bytes())
+        (&self.supervisor).write_all(format!("{line}\n").as_bytes())
+    }
+
+    /// Starts a command under supervision, and returns it with its input.
+    fn spawn(&self, mut command: Command) -> io::Result<(Child, pipe::Sender)> {
+        let (input, receiver) = pipe::pipe()?;
+        let receiver = receiver.into_blocking_fd()?;
+        let pipe = format!("pipe:[{}]", rustix::fs::fstat(&receiver)?.st_ino);
+        // The supervisor may have been killed together with the worker, which finishes its commands.
+        let _ = self.tell_supervisor(&pipe);
+        let child = command.stdin(receiver).spawn();
+        if let Some(group) = child.as_ref().ok().and_then(Child::id) {
+            let _ = self.tell_supervisor(group);
+        }
+        let _ = self.tell_supervisor(format_args!("-{pipe}"));
+        Ok((child?, input))
     }
 
     /// Runs the command for a record. Dropping the future kills the command.
@@ -191,10 +221,7 @@ impl Runner {
         let failed = |error| format!("cannot run {:?}: {error}", self.program);
         let mut command = Command::new(&self.program);
         // A group of its own also keeps Ctrl-C from interrupting the command.
-        command
-            .args(&self.arguments)
-            .stdin(Stdio::piped())
-            .process_group(0);
+        command.args(&self.arguments).process_group(0);
         for (name, _) in std::env::vars_os() {
             if name == "QUEUE_KEY"
                 || name == "QUEUE_HEADERS"
@@ -203,22 +230,17 @@ impl Runner {
                 command.env_remove(name);
             }
         }
-        let mut child = command.envs(variables(record)).spawn().map_err(failed)?;
+        command.envs(variables(record));
+        let (mut child, mut input) = self.spawn(command).map_err(failed)?;
         let mut running = Running {
             runner: self,
             group: child.id().map_or(0, |id| id as i32),
             has_succeeded: false,
         };
-        // The supervisor may have been killed together with the worker, which finishes its commands.
-        let _ = self.tell_supervisor(running.group);
-        let input = child.stdin.take();
         let feed = async {
             // The command need not read its input.
-            if let Some(mut input) = input {
-                let _ = input
-                    .write_all(record.value.as_deref().unwrap_or_default())
-                    .await;
-            }
+            let _ = (input.write_all(record.value.as_deref().unwrap_or_default())).await;
+            drop(input);
             std::future::pending().await
         };
         let status = tokio::select! {

@@ -420,6 +420,20 @@ fn a_command_ends_with_its_lock_and_with_its_worker() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn a_command_that_kills_its_worker_while_it_starts_ends_too() {
+    let broker = Broker::start();
+    for number in 0..10 {
+        let name = format!("q{number}");
+        queue(&broker, &format!("create {name} --dead-letters dead")).ok();
+        broker.run_with(&["produce", &name], "a\n").ok();
+        let mut command = broker.command(["queue", "work", &name, "--", "sh", "-c"]);
+        command.arg("kill -9 $PPID; sleep 5; echo survived");
+        assert_eq!(finish(spawn(command)).out, "");
+    }
+}
+
+#[test]
 fn the_children_of_a_failed_command_end_with_it() {
     let broker = Broker::start();
     queue(&broker, "create q --dead-letters dead").ok();
