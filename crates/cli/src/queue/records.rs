@@ -313,6 +313,29 @@ impl Outcome {
         Ok(())
     }
 
+    /// Retries all records of a partition that are in back-off.
+    async fn retry_all(
+        &mut self,
+        admin: &Admin,
+        queue: &str,
+        at: &QueuePartition,
+    ) -> Result<(), Failure> {
+        let mut filter = RecordFilter::default();
+        filter.state = Some(RecordState::Retrying);
+        loop {
+            let listed =
+                admin.list_queue_records(queue, (&at.topic, at.partition), &filter, PAGE_RECORDS);
+            let listed = listed.await.map_err(failure)?;
+            let offsets = Vec::from_iter(listed.iter().map(|record| record.offset));
+            let Some(last) = offsets.last() else {
+                return Ok(());
+            };
+            filter.from_offset = last + 1;
+            self.apply(admin, queue, (at, &offsets), RecordAction::Retry, false)
+                .await?;
+        }
+    }
+
     fn report(self, common: &AdminArgs, queue: &str, result: &str) -> Result<(), Failure> {
         let value = json!({"queue": queue, "changed": self.changed, "errors": self.errors});
         print(common.output, &value, || {
@@ -348,33 +371,14 @@ pub(super) async fn retry(args: RetryArgs) -> Result<(), Failure> {
             .await?;
         return outcome.report(&args.common, queue, "retrying");
     }
-    for at in args
-        .scope
-        .partitions(&admin)
-        .await?
-        .iter()
-        .filter(|at| at.retrying > 0)
-    {
-        let mut filter = RecordFilter::default();
-        filter.state = Some(RecordState::Retrying);
-        loop {
-            let listed =
-                admin.list_queue_records(queue, (&at.topic, at.partition), &filter, PAGE_RECORDS);
-            let offsets = Vec::from_iter(
-                listed
-                    .await
-                    .map_err(failure)?
-                    .iter()
-                    .map(|record| record.offset),
-            );
-            let Some(last) = offsets.last() else {
-                break;
-            };
-            filter.from_offset = last + 1;
-            outcome
-                .apply(&admin, queue, (at, &offsets), RecordAction::Retry, false)
-                .await?;
+    let partitions = args.scope.partitions(&admin).await?;
+    for at in partitions.iter().filter(|at| at.retrying > 0) {
+        let retried = outcome.retry_all(&admin, queue, at).await;
+        if retried.is_err() && outcome.changed > 0 {
+            let changed = count(outcome.changed, "record");
+            super::warn(&format!("retried {changed} before the following error"));
         }
+        retried?;
     }
     // A record that was not changed has left its back-off by itself.
     outcome.errors.clear();
