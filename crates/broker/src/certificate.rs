@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use timberline_node::config::{AccessMode, BrokerConfig, TlsUse};
-use timberline_node::{Error, Node, OwnHost, WarningSubject, now_ms};
+use timberline_node::{Caller, Error, Node, OwnHost, Session, WarningSubject, now_ms};
 use timberline_node::{Task, propagate_panic};
 use timberline_tls::{BrokerFiles, BrokerTls, ClientAuth};
 
@@ -46,21 +46,23 @@ pub(crate) fn load(
 }
 
 /// A warning if clients must use TLS at an advertised name that the certificate lacks.
-fn name_warning(node: &Node, tls: &BrokerTls) -> Option<String> {
+fn name_warning(node: &Arc<Node>, tls: &BrokerTls) -> Option<String> {
     let (config, listen) = (node.config(), &node.config().listen);
     let grpc = match listen.grpc_advertise.is_empty() {
         true => listen.grpc.to_string(),
         false => listen.grpc_advertise.clone(),
     };
     let listeners = [
-        (config.tls.grpc, grpc.as_str()),
-        (config.tls.kafka, node.kafka_address()),
-        (config.tls.kafka, &listen.kafka_external_advertise),
+        (config.tls.grpc, &grpc),
         (config.tls.http, &listen.http_advertise),
     ];
-    let named = config.kafka.advertised_listeners.iter();
-    let named = named.map(|(_, advertised)| (config.tls.kafka, advertised));
-    listeners.into_iter().chain(named).find_map(|(uses, advertised)| {
+    let session = Session::new(node, Caller::client(None));
+    let (_, kafka) = session.local_broker();
+    let kafka = [&kafka.main, &kafka.external]
+        .into_iter()
+        .chain(kafka.named.values());
+    let kafka = kafka.map(|advertised| (config.tls.kafka, advertised));
+    listeners.into_iter().chain(kafka).find_map(|(uses, advertised)| {
         let host = advertised.rsplit_once(':')?.0.trim_matches(['[', ']']);
         // An unspecified host becomes the address that a client has used.
         let is_fixed = !host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
@@ -117,6 +119,9 @@ pub(crate) async fn reload_periodically(tls: Arc<BrokerTls>, node: Arc<Node>, ta
                 .reduce(|own, issuer| format!("{own}; {issuer}")),
         );
         warnings.set(WarningSubject::CertificateName, name_warning(&node, &tls));
+        let usage = "this broker's certificate does not allow server authentication, so clients that verify it cannot connect";
+        let usage = tls.excludes_servers().then(|| usage.to_owned());
+        warnings.set(WarningSubject::CertificateUsage, usage);
         tokio::time::sleep(CHECK_INTERVAL).await;
         let reader = Arc::clone(&tls);
         let reload = tokio::task::spawn_blocking(move || reader.reload());

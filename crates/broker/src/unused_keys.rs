@@ -88,6 +88,11 @@ pub(crate) fn warn(config: &BrokerConfig, warnings: &Warnings) {
             "listen.kafka_external is not set",
         ),
         (
+            "tls.key_file",
+            tls.key_file.0.is_some() && tls.certificate_file.0.is_none(),
+            "tls.certificate_file is not set",
+        ),
+        (
             "tls.certificate_file",
             tls.certificate_file.0.is_some() && is_plain && tls.peer == TlsUse::Off,
             "tls.grpc, tls.kafka, tls.http and tls.peer are all \"off\"",

@@ -9,12 +9,12 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::client::verify_server_name;
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{RootCertStore, ServerConfig};
+use rustls::{CertificateError, RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::{Accept, TlsAcceptor};
 
@@ -138,6 +138,29 @@ impl BrokerTls {
             (Some(Ok(certificate)), Ok(host)) => verify_server_name(&certificate, &host).is_err(),
             _ => false,
         }
+    }
+
+    /// Whether the certificate's key usage excludes servers, so that clients refuse it whatever CA they
+    /// trust.
+    pub fn excludes_servers(&self) -> bool {
+        let loaded = self.loaded.load();
+        let Some(Ok(certificate)) = loaded.chain.first().map(ParsedCertificate::try_from) else {
+            return false;
+        };
+        // The usage is checked before an issuer is looked for.
+        let checked = verify_server_cert_signed_by_trust_anchor(
+            &certificate,
+            &loaded.roots,
+            &[],
+            UnixTime::now(),
+            provider().signature_verification_algorithms.all,
+        );
+        matches!(
+            checked,
+            Err(rustls::Error::InvalidCertificate(
+                CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. }
+            ))
+        )
     }
 
     /// The certificate's validity period, in seconds since the Unix epoch.
@@ -316,6 +339,30 @@ mod tests {
         {
             use std::os::unix::fs::PermissionsExt;
             std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_certificate_for_clients_only_is_recognized_without_its_issuer() {
+        use rcgen::ExtendedKeyUsagePurpose::{ClientAuth as Client, ServerAuth as Server};
+
+        for (usages, excludes) in [(vec![], false), (vec![Server], false), (vec![Client], true)] {
+            let (dir, key) = (tempfile::tempdir().unwrap(), KeyPair::generate().unwrap());
+            let file = |name: &str| dir.path().join(name);
+            let mut params = CertificateParams::new(["broker.example".to_owned()]).unwrap();
+            params.extended_key_usages = usages;
+            write(&file("pem"), &params.self_signed(&key).unwrap().pem());
+            write(&file("key"), &key.serialize_pem());
+            let other = CertificateParams::default().self_signed(&KeyPair::generate().unwrap());
+            write(&file("ca"), &other.unwrap().pem());
+            let tls = BrokerTls::load(BrokerFiles {
+                certificate: file("pem"),
+                key: file("key"),
+                ca: Some(file("ca")),
+                clients: ClientAuth::No,
+                hosts: Vec::new(),
+            });
+            assert_eq!(tls.unwrap().excludes_servers(), excludes);
         }
     }
 

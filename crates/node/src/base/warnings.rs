@@ -12,6 +12,8 @@ pub enum WarningSubject {
     CertificateExpiry,
     /// An advertised name that the certificate lacks.
     CertificateName,
+    /// A certificate that is not meant for servers.
+    CertificateUsage,
     /// The address advertised to gRPC clients.
     GrpcAddress,
     /// The address advertised to Kafka clients.

@@ -105,11 +105,6 @@ impl Node {
         &self.addresses.grpc
     }
 
-    /// The address advertised to clients of the main Kafka listener, or an empty string.
-    pub fn kafka_address(&self) -> &str {
-        &self.addresses.kafka.main
-    }
-
     /// The cluster ID, or an empty string until it is recorded in the metadata.
     pub fn cluster_id(&self) -> String {
         let table = self.metadata.table();
