@@ -8,6 +8,9 @@ pub const TLS_FAILED: &str = "TLS: ";
 /// The error message for a plaintext connection to a TLS-only listener.
 pub const TLS_ONLY: &str = "TLS: the server requires TLS, but this connection is plaintext";
 
+/// The error message for a TLS connection to a plaintext listener.
+pub const TLS_ABSENT: &str = "TLS: the server does not use TLS";
+
 pub(crate) fn explained(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{TLS_FAILED}{}", cause(error)))
 }
@@ -31,7 +34,13 @@ fn cause(error: &io::Error) -> String {
         Some(Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
         )) => "the server's certificate is not signed by a trusted CA".to_owned(),
-        Some(Error::InvalidMessage(_)) => "the server does not use TLS".to_owned(),
+        Some(Error::InvalidMessage(_)) => TLS_ABSENT[TLS_FAILED.len()..].to_owned(),
+        Some(Error::AlertReceived(AlertDescription::ProtocolVersion)) => {
+            format!(
+                "{}, or only an older version",
+                &TLS_ABSENT[TLS_FAILED.len()..]
+            )
+        }
         Some(Error::AlertReceived(AlertDescription::CertificateRequired)) => {
             "the server requires a client certificate".to_owned()
         }

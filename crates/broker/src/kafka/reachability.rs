@@ -9,7 +9,7 @@ use std::time::Duration;
 use timberline_kafka::frame;
 use timberline_kafka::messages::api_versions;
 use timberline_node::{Caller, Node, Phase, Session, WarningSubject};
-use timberline_tls::{BrokerTls, Outgoing, TLS_FAILED, dial};
+use timberline_tls::{BrokerTls, Outgoing, TLS_ABSENT, TLS_FAILED, dial, is_this_host, resolve};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use uuid::Uuid;
 
@@ -34,8 +34,11 @@ pub(super) async fn check(
     let advertised = listener.address(session.local_broker().1).to_owned();
     let (key, advertise_key) = listener.keys();
     // The other listeners' addresses need not be reachable from inside, unless only this host can
-    // connect to them.
-    let must_respond = listener == ListenerName::Main || address.ip().is_loopback();
+    // connect to them or they name this host. A loopback address may be that of a container's host.
+    let resolved = resolve(&advertised).await.unwrap_or_default();
+    let is_own = |at: &SocketAddr| !at.ip().is_loopback() && is_this_host(*at);
+    let must_respond =
+        listener == ListenerName::Main || address.ip().is_loopback() || resolved.iter().any(is_own);
     let why = problem(&session, &listener, (address, &advertised), tls.as_deref()).await;
     let Some(why) = why.filter(|why| must_respond || !why.starts_with(UNREACHABLE)) else {
         return;
@@ -129,7 +132,10 @@ async fn reaches_self(
     let stream = dial(address).await?;
     let mut stream = match tls {
         None => Outgoing::Plain(stream),
-        Some(tls) => tls.caller().shake_hands(address, stream).await?,
+        Some(tls) => match tls.caller().shake_hands(address, stream).await {
+            Err(error) if error.to_string().starts_with(TLS_ABSENT) => return Ok(false),
+            secured => secured?,
+        },
     };
     let request = api_versions::Request {
         client_software_name: "timberline".to_owned(),
