@@ -79,13 +79,14 @@ pub fn compile(pattern: &str) -> Result<Regex, Error> {
     };
     // Compile the pattern alone first, so that unbalanced parentheses cannot escape the enclosing
     // expression.
-    let pattern = unquoted(pattern);
+    let pattern = from_re2(pattern);
     build(&pattern)?;
     build(&format!(r"\A(?:{pattern})\z"))
 }
 
-/// Escapes the literal text between `\Q` and `\E`, which Java's `Pattern.quote` writes.
-fn unquoted(pattern: &str) -> String {
+/// Adapts a pattern of RE2, which Kafka uses. Escapes the literal text between `\Q` and `\E`, and limits
+/// the classes `\w`, `\d` and `\s` to ASCII, which also keeps their repetitions small.
+fn from_re2(pattern: &str) -> String {
     let (mut result, mut rest) = (String::new(), pattern);
     while let Some((before, after)) = rest.split_once('\\') {
         result += before;
@@ -96,6 +97,15 @@ fn unquoted(pattern: &str) -> String {
                 let (literal, after) = quoted.split_once(r"\E").unwrap_or((quoted, ""));
                 result += &regex::escape(literal);
                 rest = after;
+            }
+            Some(class @ ('w' | 'W' | 'd' | 'D' | 's' | 'S')) => {
+                result += if class.is_lowercase() { "[" } else { "[^" };
+                result += match class {
+                    'w' | 'W' => "[:word:]]",
+                    'd' | 'D' => "[:digit:]]",
+                    _ => r"\t\n\f\r\x20]",
+                };
+                rest = signs.as_str();
             }
             escaped => {
                 result.push('\\');
@@ -192,11 +202,14 @@ mod tests {
     use crate::groups::topics::TopicView;
 
     #[test]
-    fn quoted_text_is_literal() {
+    fn quoted_text_and_classes_are_as_in_re2() {
         for (pattern, matching, other) in [
             (r"\Qapp.v1-\E.*", "app.v1-a", "appxv1-a"),
             (r"a\.\Q(b", "a.(b", "a.b"),
             (r"\\Q.", r"\Qx", "."),
+            (r"app-\w{8}", "app-abcd_123", "app-abcd_12é"),
+            (r"[\w-]{2,36}", "a-b", "a.b"),
+            (r"[^\d]\W\s\S", "a. b", "1. b"),
         ] {
             let regex = compile(pattern).unwrap();
             assert!(
