@@ -157,7 +157,7 @@ impl Mirror {
                         target = self.client.admin().describe_topic(name).await?;
                     }
                     Err(error) if is_out_of_range(&error) => {
-                        break Err(Error::Unreadable("retention deleted its first records during every attempt; raise the retention in both clusters while you verify".to_owned()));
+                        break Err(Error::Unreadable("retention deleted its first records during every attempt; raise the retention in both clusters, and expect differences for the records that only one has deleted by then".to_owned()));
                     }
                     found => break found,
                 }
@@ -259,6 +259,11 @@ impl Mirror {
         });
         for (deleted, cluster) in readers.into_deleted().iter().zip(["target", "source"]) {
             found.extend(starts.clone().filter(|_| deleted.has_others));
+            if deleted.has_others && *cluster == *"source" && !is_compacted {
+                run.result.notes.push(format!(
+                    "{topic}/{number}: the source has deleted records that the target still has, by a trim or under an earlier retention limit. They count as differences, but do not show that the copy is damaged"
+                ));
+            }
             if deleted.expired > 0 {
                 run.result.notes.push(format!(
                     "{topic}/{number}: records not compared, because retention has deleted them in the {cluster}: {}",
