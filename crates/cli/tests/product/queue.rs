@@ -543,6 +543,24 @@ fn a_new_queue_warns_of_the_dead_letters_of_its_predecessor() {
 }
 
 #[test]
+fn a_failure_whose_lock_a_crash_has_lost_is_not_reported_as_a_drop() {
+    let mut broker = Broker::start();
+    create_without_dead_letters(&broker, "q --attempts 1");
+    broker.run_with(&["produce", "q"], "a\n").ok();
+    let running = broker.path("running");
+    let mut command = broker.command(["queue", "work", "q", "-n", "1", "--", "sh", "-c"]);
+    let job = r#"touch "$0"; while [ -e "$0" ]; do sleep 0.05; done; exit 1"#;
+    command.arg(job).arg(&running);
+    let worker = spawn(command);
+    wait_for("the command", || running.exists().then_some(()));
+    broker.kill();
+    std::fs::remove_file(running).unwrap();
+    broker.spawn(&[]);
+    let worked = finish(worker).fails(1, &["not confirmed"]);
+    assert!(!worked.err.contains("is dropped"), "{}", worked.err);
+}
+
+#[test]
 fn a_worker_fails_when_the_cluster_is_gone() {
     let mut broker = Broker::start();
     queue(&broker, "create q --dead-letters dead").ok();
