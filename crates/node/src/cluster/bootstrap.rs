@@ -19,6 +19,7 @@ use uuid::Uuid;
 use super::identity::{DirectoryHistory, Identity, OwnCluster};
 use super::seeds::ambiguity;
 use crate::Error;
+use crate::base::tasks::Task;
 use crate::peer::{PeerInfo, Peers};
 use crate::replication::partition::{cluster_id, metadata_node};
 use timberline_state::metadata::plan::directory_abandoned;
@@ -38,6 +39,8 @@ const METADATA_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const REJECTION_GRACE: Duration = Duration::from_secs(5);
 /// Timeout for the seeds to report their cluster ID at startup.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+/// Interval between polls of the seeds that have not confirmed the cluster since startup.
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(5);
 /// A duplicate of this broker counts as running if the seeds report it for this long. The seeds
 /// stop reporting a stopped broker within three seconds.
 const DUPLICATE_GRACE: Duration = Duration::from_secs(5);
@@ -326,6 +329,37 @@ pub(crate) async fn check_seeds(
             return Err(Error::NotLetIn(Box::new(error)));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Polls each seed until it reports this broker's cluster, and fails while one reports another. Brokers
+/// that could not reach each other at startup would otherwise stay separate clusters unnoticed.
+pub(crate) async fn confirm_seeds(
+    node: Arc<Identity>,
+    peers: Peers,
+    mut seeds: Vec<String>,
+    task: Task,
+) {
+    seeds.retain(|seed| !node.is_own_seed(seed));
+    loop {
+        let me = node.identity();
+        let responses = poll_seeds_briefly(&me, &peers, &seeds).await;
+        let responses = responses.into_iter().flatten();
+        let (ours, theirs): (Vec<_>, Vec<_>) = responses
+            .map(|(seed, response)| (seed.to_owned(), response.founded))
+            .filter(|(_, cluster)| !cluster.is_empty())
+            .partition(|(_, cluster)| *cluster == me.cluster_id);
+        task.report(theirs.first().map(|(seed, cluster)| {
+            format!(
+                "the seed {seed} belongs to cluster {cluster}, but this broker to cluster {}; clusters cannot be merged, so correct cluster.seeds, or copy the records with `timberline mirror` and give one broker an empty data directory",
+                me.cluster_id
+            )
+        }));
+        seeds.retain(|seed| ours.iter().all(|(confirmed, _)| confirmed != seed));
+        if seeds.is_empty() {
+            return;
+        }
+        tokio::time::sleep(CONFIRM_INTERVAL).await;
     }
 }
 

@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 use super::maintenance;
 use crate::base::config::BrokerConfig;
 use crate::cluster::identity::Identity;
-use crate::cluster::{clocks, control, repair};
+use crate::cluster::{bootstrap, clocks, control, repair};
 use crate::node::Node;
 use crate::replication::live;
 use crate::replication::shard::TICK;
@@ -63,6 +63,10 @@ pub(super) fn start(node: &Arc<Node>, identity: &Arc<Identity>) -> Vec<JoinHandl
         }),
     ];
     if let Some(peers) = node.topology.peers() {
+        tasks.push(lifecycle.spawn_once("seeds", |task| {
+            let seeds = config.cluster.seeds.0.clone();
+            bootstrap::confirm_seeds(identity.clone(), peers.clone(), seeds, task)
+        }));
         let (timing, store) = (timing(config), replicas.store.clone());
         let interval = TICK * timing.heartbeat_ticks as u32;
         let quiescence = TICK * timing.quiescence_expiry_ticks as u32;

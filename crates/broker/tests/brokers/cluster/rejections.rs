@@ -2,7 +2,7 @@
 
 use timberline_broker::Error;
 use timberline_proto::error::Reason;
-use timberline_proto::internal as pb;
+use timberline_proto::{internal as pb, v1};
 
 use crate::cluster::support::*;
 
@@ -68,6 +68,24 @@ async fn the_id_of_a_live_broker_cannot_be_reused() {
     // The running broker is unaffected.
     cluster.all_live().await;
     cluster.topic("t", 1, 3).await;
+}
+
+#[tokio::test]
+async fn a_seed_of_another_cluster_that_starts_later_is_a_warning() {
+    let (mut first, mut second) = (Cluster::start(1).await, Cluster::start(1).await);
+    first.at_mut(1).stop().await;
+    second.at_mut(1).stop().await;
+    (first.at_mut(1).config.cluster.seeds.0).extend(second.seeds.clone());
+    first.at_mut(1).start().await.unwrap();
+    second.at_mut(1).start().await.unwrap();
+    until("the warning", async || {
+        let mut admin = first.at(1).admin();
+        let info = admin.cluster_info(v1::ClusterInfoRequest::default()).await;
+        format!("{info:?}")
+            .contains("clusters cannot be merged")
+            .then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
