@@ -187,11 +187,11 @@ fn acls_without_effect_are_a_warning() {
 #[test]
 fn the_panic_of_any_task_stops_the_broker() {
     let mut embedded = Embedded::start(|_| {});
-    // The audit trail is written by a thread.
+    // The audit trail is written by a thread, and a single broker has no seeds to wait for.
     for name in embedded
         .task_names()
         .into_iter()
-        .filter(|name| name != "audit")
+        .filter(|name| name != "audit" && name != "seeds")
     {
         embedded.get("/console/api/racks");
         embedded.broker.inject_task_panic(&name);
