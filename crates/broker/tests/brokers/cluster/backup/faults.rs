@@ -112,10 +112,7 @@ async fn a_restore_adds_quotas_but_changes_none() {
 #[tokio::test]
 async fn a_restore_reports_damage_and_resumes_after_all_brokers_crash() {
     let (source, mut target) = (lost_source().await, Site::start(3, |_| {}).await);
-    let paths = [
-        source.objects(".pack").pop().unwrap(),
-        source.objects(".seg").remove(0),
-    ];
+    let paths = [source.pack_with_records(), source.objects(".seg").remove(0)];
     let intact = paths.each_ref().map(|path| std::fs::read(path).unwrap());
     for (path, bytes) in paths.iter().zip(&intact) {
         let mut flipped = bytes.clone();

@@ -104,6 +104,13 @@ impl Site {
             .collect()
     }
 
+    /// The newest pack that has records. A later point without new records writes one too.
+    fn pack_with_records(&self) -> PathBuf {
+        let has_records = |path: &PathBuf| path.metadata().unwrap().len() > 10_000;
+        let mut packs = self.objects(".pack").into_iter();
+        packs.rfind(has_records).unwrap()
+    }
+
     async fn create(&self, name: &str, settings: &[(&str, &str)]) {
         let topic = NewTopic::new(name, 1).config("segment.bytes", "1048576");
         let topic = (settings.iter()).fold(topic, |topic, (key, value)| topic.config(*key, *value));

@@ -153,7 +153,7 @@ async fn a_point_does_not_share_a_pack_that_was_reported_as_corrupt() {
     site.create("t", &[]).await;
     site.write("t", 0..1).await;
     let point = site.point(false).await;
-    flip_byte(&site.objects(".pack").pop().unwrap(), 1_000);
+    flip_byte(&site.pack_with_records(), 1_000);
     let report = site.admin.verify_restore_point(point.number, true).await;
     assert_eq!(report.unwrap().damage.len(), 1);
     let next = site.point(false).await;
