@@ -41,6 +41,22 @@ class History:
     jobs: dict[Position, str] = field(default_factory=dict)
     runs: list[Run] = field(default_factory=list)
     dead_letters: list[tuple[Position, str]] = field(default_factory=list)
+    # When the cluster was replaced by a restored one, and how many copies that one has repeated.
+    restored_at: float = 0
+    repeated_copies: int = 0
+
+    def set_dead_letters(self, letters: list[tuple[float, Position, str]]) -> None:
+        """Takes each with the time of its batch. A restored cluster may repeat the last batch of each partition, as the manual says."""
+        earlier = [(time, position) for time, position, _ in letters if time < self.restored_at]
+        last = {position[0]: time for time, position in sorted(earlier)}
+        repeatable = {position for time, position in earlier if time == last[position[0]]}
+        self.dead_letters = []
+        for time, position, job in letters:
+            if time >= self.restored_at and position in repeatable:
+                repeatable.remove(position)
+            else:
+                self.dead_letters.append((position, job))
+        self.repeated_copies = len(letters) - len(self.dead_letters)
 
     def by_position(self) -> dict[Position, list[Run]]:
         runs = defaultdict(list)
@@ -95,7 +111,8 @@ def overtakers(jobs: Mapping[Position, str], runs: Mapping[Position, list[Run]])
 def miscounts(queue: Mapping[str, Any], history: History) -> list[str]:
     """Checks the description of a drained queue: every offset has been counted once, and none as lost."""
     offsets, counted = sum(partition["end"] for partition in queue["partitions"]), sum(queue[outcome] for outcome in OUTCOMES)
-    expected = {"dead_lettered": len(history.dead_letters), "awaiting_redrive": len(history.dead_letters), "lost": 0, "dropped": 0}
+    letters = len(history.dead_letters)
+    expected = {"dead_lettered": letters, "awaiting_redrive": letters + history.repeated_copies, "lost": 0, "dropped": 0}
     found = [f"{name} is {queue[name]}, not {count}" for name, count in expected.items() if queue[name] != count]
     return found + ([] if offsets == counted else [f"{offsets} offsets have {counted} outcomes"])
 
@@ -115,4 +132,7 @@ def control() -> list[str]:
         "back-off too short": History({}, [failing, failing._replace(attempt=2, began=2.1)]),
     }
     missed = [kind for kind, history in broken.items() if not any(line.startswith(kind) for line in history.violations(True))]
+    restored = History(restored_at=3)
+    restored.set_dead_letters([(time, run.position, run.job) for time, run in [(1, first), (2, second), (4, first), (4, second), (5, second)]])
+    missed += [] if restored.repeated_copies == 1 else ["copies that a restore repeats"]
     return missed + History(jobs, [first, second]).violations(True)

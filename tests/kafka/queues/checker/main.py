@@ -75,10 +75,12 @@ def drain(cluster: Cluster, queue: str, members: list[Member], history: History)
     for member in members:
         member.stop()
     lines = cluster.command("consume", f"{queue}-dead", "--until-end", "-o", "jsonl").splitlines()
-    history.dead_letters = []
+    letters = []
     for letter in map(json.loads, lines):
         headers = {header["key"]: header["value"] for header in letter["headers"]}
-        history.dead_letters.append(((int(headers["__dlq.errors.partition"]), int(headers["__dlq.errors.offset"])), letter["value"]))
+        position = int(headers["__dlq.errors.partition"]), int(headers["__dlq.errors.offset"])
+        letters.append((letter["timestamp_ms"] / 1000, position, letter["value"]))
+    history.set_dead_letters(letters)
     return cluster.query("queue", "describe", queue)
 
 
@@ -95,6 +97,7 @@ def restore(cleanup: ExitStack, directory: Path, cluster: Cluster, members: list
     began = time.time()
     point = cluster.query("backup", "create")["number"]
     cluster.close()
+    history.restored_at = time.time()
     for member in members:
         member.stopping.set()
         member.kill()
