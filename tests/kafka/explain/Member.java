@@ -10,6 +10,7 @@ import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.common.KafkaException;
 import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.errors.FencedInstanceIdException;
+import org.apache.kafka.common.errors.UnreleasedInstanceIdException;
 import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 
 /**
@@ -56,7 +57,7 @@ public class Member {
                         }
                         consumer.commitSync();
                     }
-                } catch (FencedInstanceIdException fatal) {
+                } catch (FencedInstanceIdException | UnreleasedInstanceIdException fatal) {
                     return;
                 } catch (KafkaException error) {
                     Thread.sleep(500);

@@ -124,7 +124,7 @@ class Case:
         command = [*([f"{homes}/franz", "member"] if self.client == "franz" else java), *(f"{key}={value}" for key, value in settings.items())]
         pipe = subprocess.PIPE
         # A JVM can take longer to start than the lifetime, so its lifetime begins when it has joined.
-        deadline = time.monotonic() + lifetime + (0 if self.client == "franz" else 20)
+        deadline = time.monotonic() + lifetime + (0 if self.client == "franz" else TIMEOUT_S)
         with suppress(BrokenPipeError), subprocess.Popen(command, env=self.env, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0) as process:
             self.processes.append(process)
             assert process.stdin and process.stdout

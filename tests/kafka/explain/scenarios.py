@@ -254,7 +254,12 @@ IMPOSSIBLE = {
 CONCURRENT = [stalled_member, healthy, idle, open_transaction, crash_loop, quota, rebalances, denied_topic, denied_group, hot_partition,
               slow_consumers, records_lost, crash_before_commit, unassigned, offset_beyond_end, duplicate_instance, poll_timeout, rejected_join, unreadable,
               crash_on_aborted]
+ALONE = [no_leader]
+if "franz" in CLIENTS:
+    # Beside other JVMs, one starts too slowly to restart four times within the timeout.
+    CONCURRENT.remove(rebalances)
+    ALONE.append(rebalances)
 # Many JVMs at once would starve the brokers.
 with ThreadPoolExecutor(5 if "franz" in CLIENTS else 12) as pool:
     running = [pool.submit(run, scenario, client) for scenario in CONCURRENT for client in CLIENTS]
-sys.exit(not all([future.result() for future in running] + [run(no_leader, client) for client in CLIENTS]))
+sys.exit(not all([future.result() for future in running] + [run(scenario, client) for scenario in ALONE for client in CLIENTS]))
