@@ -1,5 +1,6 @@
 """No acknowledged record is lost when brokers and the store are killed, or when a cluster is upgraded."""
 
+import time
 from pathlib import Path
 
 from clients import RECORD_BYTES
@@ -56,6 +57,7 @@ def kills(fixture: Fixture, kind: type[Store], megabytes: int, schedule: list[se
     # This consumer stays behind the local start offset, so that failures interrupt its reads from the store.
     reader = fixture.reader(writer)
     step_bytes = size * 3 // 4 // len(schedule)
+    kills_began = time.monotonic()
     for victims in schedule:
         reader_ends = [end // 2 for end in writer.ends()]
         writer.submit(step_bytes, STEP_S)
@@ -72,11 +74,13 @@ def kills(fixture: Fixture, kind: type[Store], megabytes: int, schedule: list[se
         cluster.start()
         writer.flush()
 
+    kills_s = time.monotonic() - kills_began
     check_intact(writer, timeout_s)
     # Retention removes whole segments, and the active segment may reuse a full-size file.
     largest = await_eviction(cluster, PARTITIONS * (local_bytes + 2 * segment_bytes))
     remote = sum(partition["tier"]["remote_bytes"] for partition in cluster.partitions(TOPIC))
-    check_deletion(cluster, store, TOPIC)
+    # For an hour, ages omit the time for which a broker was down, so restore points expire later (docs/time.md).
+    check_deletion(cluster, store, TOPIC, TIMEOUT_S + kills_s)
     store_kills = sum(STORE in victims for victims in schedule)
     return (
         f"{writer.acknowledged} records were read back after {sum(map(len, schedule)) - store_kills} broker kills and {store_kills} store "

@@ -95,12 +95,12 @@ def check_intact(writer: Writer, timeout_s: float = TIMEOUT_S) -> None:
     check(not damage, f"verify tier reported {damage}")
 
 
-def check_deletion(cluster: Cluster, store: Store, topic: str) -> None:
+def check_deletion(cluster: Cluster, store: Store, topic: str, timeout_s: float = TIMEOUT_S) -> None:
     prefix = cluster.topic_prefix(PREFIX, topic)
     check(store.objects(prefix), f"there are no objects below {prefix}")
     cluster.command("topic", "delete", topic, "--yes")
-    await_empty(store, prefix)
+    await_empty(store, prefix, timeout_s)
 
 
-def await_empty(store: Store, prefix: str) -> None:
-    wait_for(f"the deletion of the objects below {prefix}", lambda: not store.objects(prefix), interval_s=1)
+def await_empty(store: Store, prefix: str, timeout_s: float = TIMEOUT_S) -> None:
+    wait_for(f"the deletion of the objects below {prefix}", lambda: not store.objects(prefix), timeout_s, 1)
