@@ -12,6 +12,9 @@ use crate::files::segment::Segment;
 /// Deleted segments are pruned from the list of open segments only once the list reaches this
 /// length.
 const PRUNE_THRESHOLD_MIN: usize = 128;
+/// Opening a segment examines at most this many others. If most are unsynced, searching them all
+/// would make each opening as slow as the list is long.
+const CANDIDATES_MAX: usize = 64;
 
 /// Segments with an open handle, in the order in which they are considered for closing.
 #[derive(Debug)]
@@ -43,13 +46,13 @@ impl Handles {
         }
         open.push_back(Arc::downgrade(segment));
         let surplus = open.len().saturating_sub(self.open_files_max);
-        close(&mut open, surplus, Some(segment));
+        close(&mut open, surplus, CANDIDATES_MAX, Some(segment));
         open.len()
     }
 
     /// Closes up to `count` fully synced segments. Returns whether any was closed.
     pub(crate) fn close_unused(&self, count: usize) -> bool {
-        close(&mut self.open.lock(), count, None) > 0
+        close(&mut self.open.lock(), count, usize::MAX, None) > 0
     }
 
     /// Closes sealed segments that were unused since the last call, freeing their maps, indexes and
@@ -105,9 +108,15 @@ impl Handles {
     }
 }
 
-/// Closes up to `count` fully synced segments other than `except`. Returns the number closed.
-fn close(open: &mut VecDeque<Weak<Segment>>, count: usize, except: Option<&Arc<Segment>>) -> usize {
-    let mut chances = 2 * open.len();
+/// Closes up to `count` fully synced segments other than `except`, among at most `candidates`.
+/// Returns the number closed.
+fn close(
+    open: &mut VecDeque<Weak<Segment>>,
+    count: usize,
+    candidates: usize,
+    except: Option<&Arc<Segment>>,
+) -> usize {
+    let mut chances = candidates.min(2 * open.len());
     let mut closed = 0;
     while closed < count && chances > 0 {
         chances -= 1;
@@ -151,6 +160,21 @@ mod tests {
         handles.close_idle();
         let open = handles.take(usize::MAX, None);
         assert!(matches!(open.as_slice(), [entry] if Arc::ptr_eq(entry, &active)));
+    }
+
+    #[test]
+    fn opening_a_segment_examines_few_others_and_still_keeps_near_the_limit() {
+        let handles = Handles::new(1_000);
+        let segments: Vec<_> = (0..3_000).map(|_| segment()).collect();
+        let (first, later) = segments.split_at(1_001);
+        for entry in first {
+            handles.register(entry);
+        }
+        let examined = first.iter().filter(|entry| !entry.take_used()).count();
+        assert_eq!(examined, CANDIDATES_MAX);
+        for entry in later {
+            assert!(handles.register(entry) <= 1_000 + 2_000 / CANDIDATES_MAX);
+        }
     }
 
     #[test]
