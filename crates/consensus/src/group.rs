@@ -392,7 +392,9 @@ impl<S: LogStore> Group<S> {
     /// have been removed by trimming or by a pending snapshot.
     fn may_campaign(&self) -> bool {
         let log = &self.raw.raft.raft_log;
-        let trimmed = log.applied + 1 < self.log().first_index();
+        // Every tick gets here, and looking up the first index takes two locks.
+        let has_unapplied = log.applied < log.last_index();
+        let trimmed = has_unapplied && log.applied + 1 < self.log().first_index();
         if trimmed && !self.is_leader() && !self.has_bug(Bug::StandUnapplied) {
             return false;
         }
