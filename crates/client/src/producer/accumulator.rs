@@ -19,6 +19,10 @@ use crate::producer::core::SlotId;
 use crate::producer::delivery::{Completion, Delivery};
 use crate::producer::partitioner;
 
+/// The number of partitions that are compared when keyless records switch. This bounds the cost of
+/// a switch in a topic with thousands of partitions.
+const STICKY_CANDIDATES: usize = 64;
+
 /// The maximum size of a batch, and thus of a record. The format has 31-bit lengths, and peers hold
 /// whole batches in memory.
 pub(crate) const MAX_BATCH_BYTES: usize = 32 << 20;
@@ -154,11 +158,16 @@ impl Topic {
             let waiting = partition.waiting_bytes.load(Ordering::Relaxed);
             (!partition.is_reachable(), waiting)
         };
-        let mut next = partitioner::next_sticky(current, partitions.len(), cost);
+        let count = partitions.len();
+        let mut next = partitioner::next_sticky(current, count, STICKY_CANDIDATES, cost);
+        if !partitions[next].is_reachable() {
+            next = partitioner::next_sticky(current, count, count, cost);
+        }
         if partitions[current].is_reachable() && !partitions[next].is_reachable() {
             next = current;
         }
-        if !partitions.iter().all(|partition| partition.is_reachable()) {
+        let mut compared = (current..current + count).take(STICKY_CANDIDATES + 1);
+        if !compared.all(|at| partitions[at % count].is_reachable()) {
             self.skipped_partition.store(true, Ordering::Relaxed);
         }
         partitions[current]

@@ -25,8 +25,8 @@ pub struct Partitioning(Option<Arc<dyn Partitioner>>);
 
 impl Partitioning {
     /// Partitions keyed records by murmur2 hash, as Kafka's Java client does. Keyless records fill
-    /// a batch in one partition, then switch to the partition with the fewest pending bytes
-    /// (KIP-480), skipping those without a reachable leader.
+    /// a batch in one partition, then switch to that of the next 64 which has the fewest pending
+    /// bytes (KIP-480), skipping those without a reachable leader.
     pub fn by_key() -> Partitioning {
         Partitioning::default()
     }
@@ -62,15 +62,19 @@ impl fmt::Debug for Partitioning {
     }
 }
 
-/// Returns the partition with the lowest `cost`, other than `current`. Ties go to the first one
-/// after `current`.
+/// Returns the partition with the lowest `cost` among the `candidates` that follow `current`. Ties
+/// go to the first.
 pub(crate) fn next_sticky<C: Ord>(
     current: usize,
     partitions: usize,
+    candidates: usize,
     cost: impl Fn(usize) -> C,
 ) -> usize {
     let others = (1..partitions.max(1)).map(|step| (current + step) % partitions);
-    others.min_by_key(|&partition| cost(partition)).unwrap_or(0)
+    let cheapest = others
+        .take(candidates)
+        .min_by_key(|&partition| cost(partition));
+    cheapest.unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -79,9 +83,10 @@ mod tests {
 
     #[test]
     fn sticky_partition_switches_to_the_least_loaded() {
-        assert_eq!(next_sticky(0, 1, |_| 9), 0);
-        assert_eq!(next_sticky(1, 4, |_| 0), 2);
-        assert_eq!(next_sticky(3, 4, |_| 0), 0);
-        assert_eq!(next_sticky(0, 4, |partition| [0, 5, 3, 4][partition]), 2);
+        assert_eq!(next_sticky(0, 1, 9, |_| 9), 0);
+        assert_eq!(next_sticky(1, 4, 9, |_| 0), 2);
+        assert_eq!(next_sticky(3, 4, 9, |_| 0), 0);
+        assert_eq!(next_sticky(0, 4, 9, |partition| [0, 5, 3, 4][partition]), 2);
+        assert_eq!(next_sticky(0, 4, 2, |partition| [0, 5, 4, 3][partition]), 2);
     }
 }
