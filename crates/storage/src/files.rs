@@ -8,9 +8,11 @@ pub(crate) mod dirs;
 pub(crate) mod failed_writes;
 pub(crate) mod handles;
 pub(crate) mod pool;
+pub(crate) mod read_ahead;
 pub(crate) mod segment;
 pub(crate) mod spare;
 pub(crate) mod trusted;
+pub(crate) mod verified;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -26,6 +28,7 @@ use crate::files::dirs::Dirs;
 use crate::files::failed_writes::FailedWrites;
 use crate::files::handles::Handles;
 use crate::files::pool::Pool;
+use crate::files::read_ahead::ReadAhead;
 use crate::files::spare::{Allowance, Spare};
 use crate::ids::{FileId, ReplicaId, ReplicaSpec};
 use crate::options::StoreOptions;
@@ -76,6 +79,7 @@ pub(crate) struct Shared {
     pub(crate) handles: Handles,
     pub(crate) spare: Spare,
     pub(crate) pool: Pool,
+    pub(crate) read_ahead: ReadAhead,
     pub(crate) failed_writes: FailedWrites,
     background: Arc<dyn Background>,
     /// Held while a checkpoint captures the logs.
@@ -121,6 +125,7 @@ impl Shared {
             handles: Handles::new(options.open_files_max),
             spare: Spare::new(options.spare_bytes),
             pool: Pool::default(),
+            read_ahead: ReadAhead::default(),
             failed_writes: FailedWrites::default(),
             background,
             saw_missing_file: AtomicBool::new(false),

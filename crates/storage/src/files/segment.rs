@@ -8,11 +8,9 @@
 //!   because a write-back error would be lost.
 
 use std::io::ErrorKind;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -22,11 +20,11 @@ use crate::error::{Error, Result, full_or, is_unreadable, unreadable_is_empty};
 use crate::files::Shared;
 use crate::files::age::SegmentAge;
 use crate::files::trusted::TrustedFrom;
+use crate::files::verified::Verified;
 use crate::format::file_header::{FIRST_FRAME, FileHeader};
 use crate::format::index::{PayloadSummary, SparseIndex};
 use crate::format::kind::SegmentKind;
 use crate::format::position::LogPosition;
-use crate::format::ranges::Ranges;
 use crate::format::scan::FrameScan;
 use crate::ids::FileId;
 
@@ -39,8 +37,6 @@ const EXTENT_MIN: u64 = 16 << 10;
 /// Maximum size of a read through the map, unless one frame is larger. If the read fails, one cold
 /// read covers its range.
 pub(crate) const WINDOW_BYTES_MAX: u64 = 4 << 20;
-/// How long a cold read shows that the disk responds.
-const JUST_VERIFIED_FOR: Duration = Duration::from_secs(1);
 /// The growth step of a map in bytes. Each map stays alive as long as its slices do.
 const MAP_STEP: u32 = 64 << 20;
 /// Largest extent reserved at a time, in bytes.
@@ -123,9 +119,7 @@ pub(crate) struct Segment {
     /// This process wrote all bytes from this position to `end`, and has not evicted them from the
     /// page cache.
     trusted_from: TrustedFrom,
-    verified: Mutex<Ranges>,
-    /// The range that was verified last, and when.
-    last_verified: Mutex<Option<(Range<u64>, Instant)>>,
+    pub(crate) verified: Verified,
     damaged: Mutex<Vec<DamagedRange>>,
     /// How often damage has passed or was repaired.
     repairs: AtomicU64,
@@ -168,8 +162,7 @@ impl Segment {
             reusable: AtomicBool::new(false),
             follower: AtomicBool::new(false),
             trusted_from: TrustedFrom::new(end),
-            verified: Mutex::default(),
-            last_verified: Mutex::default(),
+            verified: Verified::default(),
             damaged: Mutex::default(),
             repairs: AtomicU64::new(0),
             index: Mutex::new(None),
@@ -477,8 +470,11 @@ impl Segment {
     }
 
     /// Returns the bytes of a range that this process wrote or verified. The result is empty if they
-    /// are not in memory; the range must then be verified again.
+    /// are not in memory, or start in a suspect range; they must then be verified again.
     pub(crate) fn slice(self: &Arc<Self>, shared: &Shared, from: u64, len: usize) -> Result<Bytes> {
+        if self.verified.next_suspect(from) == from {
+            return Ok(Bytes::new());
+        }
         let handle = self.read_handle(shared)?;
         let map = match handle.map.get() {
             Some(map) => map.clone(),
@@ -516,7 +512,7 @@ impl Segment {
             return Ok(map.bytes(from, len));
         }
         // Do not wait for the disk here, unless a cold read did not bring the pages into memory.
-        if !self.was_just_verified(from) {
+        if !self.verified.was_just_verified(from) {
             return Ok(Bytes::new());
         }
         match map.load(from, len) {
@@ -539,7 +535,7 @@ impl Segment {
     /// Excludes concurrently truncated bytes.
     pub(crate) fn window(self: &Arc<Self>, shared: &Shared, from: u64, want: u64) -> Result<Bytes> {
         loop {
-            let until = self.trusted_until(from).min(from.saturating_add(want));
+            let until = self.readable_until(from).min(from.saturating_add(want));
             let len = until.saturating_sub(from) as usize;
             if len == 0 {
                 return Ok(Bytes::new());
@@ -675,7 +671,7 @@ impl Segment {
         if pos >= own_from {
             return end;
         }
-        let verified = self.verified.lock().end_at(pos);
+        let verified = self.verified.end_at(pos);
         if verified >= own_from {
             end
         } else {
@@ -683,14 +679,14 @@ impl Segment {
         }
     }
 
-    pub(crate) fn set_verified(&self, from: u64, to: u64) {
-        self.verified.lock().add(from, to);
-        *self.last_verified.lock() = Some((from..to, Instant::now()));
+    /// Like [`Segment::trusted_until`], but also ends at a suspect range.
+    pub(crate) fn readable_until(&self, pos: u64) -> u64 {
+        let trusted = self.trusted_until(pos);
+        trusted.min(self.verified.next_suspect(pos))
     }
 
-    fn was_just_verified(&self, pos: u64) -> bool {
-        let last = self.last_verified.lock().clone();
-        last.is_some_and(|(range, at)| range.contains(&pos) && at.elapsed() < JUST_VERIFIED_FOR)
+    pub(crate) fn set_verified(&self, from: u64, to: u64) {
+        self.verified.add(from, to);
     }
 
     pub(crate) fn damage_at(&self, pos: u64) -> Option<DamagedRange> {

@@ -2,7 +2,8 @@
 //!
 //! A reader advances with a [`Cursor`]. Ranges that this process wrote or verified are served
 //! immediately. Other ranges, and those that have left the page cache, return a [`ColdRead`], which
-//! verifies them with blocking file reads. Damage is recorded and reported with its range.
+//! verifies them with blocking file reads. For a sequential reader, the next range is verified in
+//! the background. Damage is recorded and reported with its range.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -128,6 +129,9 @@ impl Records {
                 break;
             }
             return Ok(ReadOutcome::Cold(self.segments.cold(segment, task)));
+        }
+        if let Some((segment, pos)) = cursor.at.as_ref().filter(|_| cursor.offset < end) {
+            self.segments.read_ahead(segment, *pos);
         }
         Ok(ReadOutcome::Batches(batches))
     }

@@ -19,6 +19,8 @@ pub struct ColdRead {
     segments: Arc<SegmentList>,
     segment: Arc<Segment>,
     task: ColdTask,
+    /// The segment's count of verifications when the read was found to be necessary.
+    verifications: u64,
 }
 
 #[derive(Debug)]
@@ -37,7 +39,12 @@ impl ColdRead {
         let done = match self.task {
             ColdTask::LoadIndex => self.segments.load_index(&self.segment).map(|_| ()),
             ColdTask::RebuildIndex => self.segments.rebuild_index(&self.segment).map(|_| ()),
-            ColdTask::Verify { pos } => self.segments.verify(&self.segment, pos),
+            ColdTask::Verify { pos } => {
+                match self.segment.verified.claim(pos, self.verifications) {
+                    Some(_claim) => self.segments.verify(&self.segment, pos),
+                    None => Ok(()),
+                }
+            }
         };
         let is_missing =
             (done.as_ref()).is_err_and(|error| error.is_not_found() || error.is_read_error());
@@ -57,8 +64,31 @@ impl SegmentList {
     pub(crate) fn cold(self: &Arc<Self>, segment: Arc<Segment>, task: ColdTask) -> ColdRead {
         ColdRead {
             segments: self.clone(),
+            verifications: segment.verified.count(),
             segment,
             task,
+        }
+    }
+
+    /// Has the next range verified in the background if a reader at `pos` is close to it. A reader
+    /// that takes only a few records of a verified range does not get that close.
+    pub(crate) fn read_ahead(self: &Arc<Self>, segment: &Arc<Segment>, pos: u64) {
+        let next = segment.readable_until(pos);
+        let is_close = (pos..segment.end().min(pos + WINDOW_BYTES_MAX / 2)).contains(&next);
+        if !is_close || segment.damage_at(next).is_some() || !segment.verified.request(next) {
+            return;
+        }
+        let cold = self.cold(Arc::clone(segment), ColdTask::Verify { pos: next });
+        let requested = Arc::clone(segment);
+        let read = move || {
+            // The reader may have verified the range meanwhile. It also reports any error.
+            if requested.readable_until(next) <= next {
+                let _ = cold.run();
+            }
+            requested.verified.end_request(next);
+        };
+        if !self.shared.read_ahead.offer(read) {
+            segment.verified.end_request(next);
         }
     }
 
@@ -68,6 +98,8 @@ impl SegmentList {
         // Read the end once, because the writer may append concurrently.
         let end = segment.end();
         let mut scan = segment.scan(&*handle.file, end, false);
+        // Bytes that need no first verification have left the page cache.
+        let was_evicted = segment.trusted_until(pos) > pos;
         let mut at = pos;
         let mut last: Option<FrameHeader> = None;
         while at < end && at - pos < WINDOW_BYTES_MAX {
@@ -98,6 +130,9 @@ impl SegmentList {
             let (from, index) = (last.next_offset(), last.index);
             segment.add_damage(self.damage_from(segment, &mut scan, at, from, index, fault)?);
             break;
+        }
+        if was_evicted {
+            segment.verified.suspect_from(at, end);
         }
         segment.set_verified(pos, at);
         Ok(())

@@ -1,6 +1,6 @@
 //! The background threads of a data directory: the flusher, sync threads, a thread for early
 //! write-back and journal prewriting, a maintenance thread (sealing, checkpoints, idle segments),
-//! the segment pool thread and compaction threads.
+//! the segment pool thread, read-ahead threads and compaction threads.
 //!
 //! All wait on condition variables or channels. The flusher writes one closing mark shortly after
 //! the last group commit. Otherwise idle threads wake only to release [free
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
-use crate::files::Listener;
+use crate::files::{Listener, read_ahead};
 use crate::free_memory::{self, RELEASE_INTERVAL};
 use crate::raft::unsynced::WriteBack;
 use crate::store::Store;
@@ -93,6 +93,13 @@ impl Store {
         threads.push(spawn(self, "segment-pool".into(), move || {
             run_segment_pool(&store)
         })?);
+        self.shared().read_ahead.start();
+        for n in 0..read_ahead::THREADS {
+            let store = self.clone();
+            threads.push(spawn(self, format!("read-ahead-{n}"), move || {
+                store.shared().read_ahead.run();
+            })?);
+        }
         for n in 0..self.shared().options.compaction_threads.max(1) {
             let store = self.clone();
             threads.push(spawn(self, format!("compact-{n}"), move || {
@@ -345,6 +352,7 @@ impl Running {
         store.scheduler().queue.lock().stop = true;
         store.scheduler().compactors.stop();
         shared.pool.stop();
+        shared.read_ahead.stop();
         store.scheduler().wake.notify_all();
         store.scheduler().wake_maintenance.notify_all();
         for thread in self.threads.drain(..) {

@@ -1,0 +1,116 @@
+//! What cold reads have verified in a segment, and which of them are running.
+//!
+//! A read from the disk makes the kernel read further pages. They then look as if they had never
+//! left the page cache, so the range after such a read is *suspect* until it is verified too.
+//!
+//! **Invariant.** A suspect range starts at a frame.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+
+use crate::format::ranges::Ranges;
+
+/// How long a cold read shows that the disk responds.
+const JUST_VERIFIED_FOR: Duration = Duration::from_secs(1);
+/// How far the kernel is assumed to read ahead at most, in bytes.
+const SUSPECT_BYTES: u64 = 32 << 20;
+
+#[derive(Debug, Default)]
+pub(crate) struct Verified {
+    state: Mutex<State>,
+    ended: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    ranges: Ranges,
+    suspect: Ranges,
+    /// The range that was verified last, and when.
+    last: Option<(Range<u64>, Instant)>,
+    /// The number of ranges verified so far.
+    count: u64,
+    /// The start positions of the running cold reads.
+    running: Vec<u64>,
+    /// The position of a queued read-ahead.
+    requested: Option<u64>,
+}
+
+/// A running cold read.
+pub(crate) struct Claim<'a> {
+    verified: &'a Verified,
+    pos: u64,
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        let mut state = self.verified.state.lock();
+        state.running.retain(|pos| *pos != self.pos);
+        self.verified.ended.notify_all();
+    }
+}
+
+impl Verified {
+    pub(crate) fn add(&self, from: u64, to: u64) {
+        let mut state = self.state.lock();
+        state.ranges.add(from, to);
+        state.suspect.remove(from, to);
+        state.last = Some((from..to, Instant::now()));
+        state.count += 1;
+    }
+
+    /// Marks the range after a cold read as suspect. `end` is the segment's end.
+    pub(crate) fn suspect_from(&self, pos: u64, end: u64) {
+        let to = end.min(pos + SUSPECT_BYTES);
+        self.state.lock().suspect.add(pos, to);
+    }
+
+    /// The end of the verified range that holds `pos`, or `pos` itself.
+    pub(crate) fn end_at(&self, pos: u64) -> u64 {
+        self.state.lock().ranges.end_at(pos)
+    }
+
+    /// The first suspect position at or after `pos`, or `u64::MAX`.
+    pub(crate) fn next_suspect(&self, pos: u64) -> u64 {
+        let state = self.state.lock();
+        state.suspect.next_from(pos).unwrap_or(u64::MAX)
+    }
+
+    pub(crate) fn was_just_verified(&self, pos: u64) -> bool {
+        let last = self.state.lock().last.clone();
+        last.is_some_and(|(range, at)| range.contains(&pos) && at.elapsed() < JUST_VERIFIED_FOR)
+    }
+
+    /// A value for [`Verified::claim`].
+    pub(crate) fn count(&self) -> u64 {
+        self.state.lock().count
+    }
+
+    /// Waits for another cold read at `pos`. Returns `None` if `pos` has been verified since
+    /// [`Verified::count`] returned `count`.
+    pub(crate) fn claim(&self, pos: u64, count: u64) -> Option<Claim<'_>> {
+        let mut state = self.state.lock();
+        while state.running.contains(&pos) {
+            self.ended.wait(&mut state);
+        }
+        let is_last = (state.last.as_ref()).is_some_and(|(range, _)| range.contains(&pos));
+        if is_last && state.count != count {
+            return None;
+        }
+        state.running.push(pos);
+        Some(Claim {
+            verified: self,
+            pos,
+        })
+    }
+
+    /// Returns false if a read-ahead at `pos` is already queued.
+    pub(crate) fn request(&self, pos: u64) -> bool {
+        self.state.lock().requested.replace(pos) != Some(pos)
+    }
+
+    pub(crate) fn end_request(&self, pos: u64) {
+        self.state.lock().requested.take_if(|at| *at == pos);
+    }
+}
