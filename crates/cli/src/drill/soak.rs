@@ -30,11 +30,11 @@ const NUMBER_BYTES: usize = 32;
 
 /// Run a soak test that simulates long-term use and checks for resource leaks.
 ///
-/// Each simulated day includes short-lived topics, groups and producers, configuration changes,
-/// commits, connections, users, restarts and membership changes, with TLS and authentication. After
-/// the first week, half-way and at the end, the cluster idles until temporary state expires and is
-/// then measured. Exit code 1 if a measurement grew beyond its limit. Timings are checked only for
-/// 28 days or more.
+/// Each simulated day includes short-lived topics, groups, queues and producers, configuration
+/// changes, commits, connections, users, restarts and membership changes, with TLS, authentication
+/// and backup. After the first week, half-way and at the end, the cluster idles until temporary
+/// state expires and is then measured. Exit code 1 if a measurement grew beyond its limit. Timings
+/// are checked only for 28 days or more.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline drill soak                                       four weeks, in about ten minutes\n  timberline drill soak --days 365                            a year\n  timberline drill soak --days 3 --portion 10 --expiry 2s     half a minute"
@@ -46,8 +46,8 @@ pub(super) struct SoakArgs {
     /// Scale the daily workload to this percentage.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100), value_name = "PERCENT")]
     portion: u32,
-    /// Expiry time for producers and offsets. The cluster idles for three times this duration
-    /// before it is measured.
+    /// Expiry time for producers, offsets and restore points. The cluster idles for three times this
+    /// duration before it is measured.
     #[arg(long, default_value = "1m", value_parser = parse_duration, value_name = "TIME")]
     expiry: Duration,
     #[command(flatten)]
@@ -212,6 +212,11 @@ fn summary(report: &SoakReport) -> String {
             format!("{}, and {} streams", counts.connections, counts.streams),
         ),
         ("users", counts.users.to_string()),
+        (
+            "queues",
+            format!("{}, and {} jobs", counts.queues, counts.jobs),
+        ),
+        ("restore points", counts.restore_points.to_string()),
         (
             "brokers",
             format!(

@@ -72,6 +72,15 @@ pub struct SoakCounts {
     pub restarts: u64,
     /// Number of brokers that joined and left the cluster.
     pub brokers: u64,
+    /// Short-lived queues created.
+    #[serde(default)]
+    pub queues: u64,
+    /// Jobs that workers ran.
+    #[serde(default)]
+    pub jobs: u64,
+    /// Restore points taken.
+    #[serde(default)]
+    pub restore_points: u64,
 }
 
 /// Written batches that are kept for resending.
@@ -115,7 +124,7 @@ pub(super) async fn change_setting(client: &Client, number: u64) -> Result<()> {
 
 impl Harness<'_> {
     /// Scales a daily count by `portion`.
-    fn scaled(&self, of: usize) -> usize {
+    pub(super) fn scaled(&self, of: usize) -> usize {
         (of * self.options.portion as usize / 100).max(1)
     }
 
@@ -126,7 +135,9 @@ impl Harness<'_> {
         self.produce_once().await?;
         self.connect().await?;
         self.stream().await?;
+        self.run_queues().await?;
         self.exercise_users(day).await?;
+        self.take_restore_point().await?;
         if day.is_multiple_of(RESTART_EVERY) {
             self.restart_another(day / RESTART_EVERY).await?;
         }
@@ -318,6 +329,19 @@ impl Harness<'_> {
         });
         let open: Vec<_> = open.buffer_unordered(CONCURRENCY).try_collect().await?;
         self.counts.streams += open.len() as u64;
+        Ok(())
+    }
+
+    /// Proves that backup works. On a busy host, an attempt can time out.
+    async fn take_restore_point(&mut self) -> Result<()> {
+        let (admin, until) = (self.client.admin(), Instant::now() + CATCH_UP_TIMEOUT);
+        self.counts.restore_points = loop {
+            match admin.create_restore_point(false, false).await {
+                Ok(point) => break point.number,
+                Err(error) if Instant::now() > until => return Err(error.into()),
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        };
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::churn::{change_setting, consume_once};
-use super::{Harness, PERMANENT_TOPIC, SETTLE, SINGLE_BATCH_TOPIC, SoakFigures};
+use super::{Harness, JOBS_TOPIC, PERMANENT_TOPIC, SETTLE, SINGLE_BATCH_TOPIC, SoakFigures};
 use crate::drill::{START_TIMEOUT, STOP_TIMEOUT};
 use crate::error::{Error, Result};
 use crate::usage::{CpuTime, OnDisk, memory_bytes, on_disk, open_files};
@@ -122,7 +122,7 @@ pub(super) async fn measure<const N: usize>(
 impl Harness<'_> {
     async fn measure_idle(&mut self) -> Result<SoakFigures> {
         let mut excluded = vec![Path::new(POOL).to_owned()];
-        for topic in [PERMANENT_TOPIC, SINGLE_BATCH_TOPIC] {
+        for topic in [PERMANENT_TOPIC, SINGLE_BATCH_TOPIC, JOBS_TOPIC] {
             let id = self.observer.fetch_topic(topic).await?.topic_id.0;
             let id: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
             excluded.push(Path::new("logs").join(id));

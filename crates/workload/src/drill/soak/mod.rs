@@ -1,10 +1,10 @@
 //! `timberline drill soak`: checks for resource growth over simulated long-term use.
 //!
-//! Each simulated day generates ordinary activity (`churn`), while a mirror copies the permanent
-//! topics (`mirror`). After the first week, half-way and at the end, the cluster idles until
-//! temporary state expires. Its resource use and operation costs are then measured (`measure`) and
-//! compared with the first week (`verdict`). Because host speed varies, the final timings alternate
-//! with those of a second, week-old cluster.
+//! Each simulated day generates ordinary activity (`churn`, `queues`), while the cluster takes
+//! restore points and a mirror copies two permanent topics (`mirror`). After the first week,
+//! half-way and at the end, the cluster idles until temporary state expires. Its resource use and
+//! operation costs are then measured (`measure`) and compared with the first week (`verdict`).
+//! Because host speed varies, the final timings alternate with those of a second, week-old cluster.
 //!
 //! The first broker is never restarted, so that memory leaks accumulate. The others restart in
 //! rotation.
@@ -13,6 +13,7 @@ mod churn;
 mod kafka;
 mod measure;
 mod mirror;
+mod queues;
 mod verdict;
 
 use std::collections::VecDeque;
@@ -37,11 +38,14 @@ use self::mirror::Mirror;
 pub use churn::SoakCounts;
 pub use verdict::{SoakFigures, SoakRow};
 
-/// Permanent topics: one is read and reconfigured, the other receives batches from short-lived
-/// producers.
+/// Permanent topics: one is read and reconfigured, one receives batches from short-lived producers,
+/// and one has the jobs of a queue.
 const PERMANENT_TOPIC: &str = "stays";
 const SINGLE_BATCH_TOPIC: &str = "once";
+const JOBS_TOPIC: &str = "jobs";
 const PARTITIONS: i32 = 6;
+/// Shorter than the default, so that a simulated year has many restore points.
+const BACKUP_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum number of days for timings to be distinguishable from noise.
 pub const TIMING_DAYS_MIN: u32 = 28;
 /// Minimum number of simulated days, one for each of the three measurements.
@@ -69,7 +73,7 @@ pub struct SoakOptions {
     pub days: u32,
     /// Workload per simulated day, as a percentage of a full day's activity.
     pub portion: u32,
-    /// Expiry time for producer state and committed offsets.
+    /// Expiry time for producer state, committed offsets and restore points.
     pub expiry: Duration,
 }
 
@@ -233,12 +237,24 @@ async fn run_unboxed(
 impl Harness<'_> {
     async fn start(options: &SoakOptions) -> Result<Harness<'_>> {
         let mut specs = options.cluster.plan()?;
+        let store = options.cluster.dir.join("store");
+        let failed = Error::io(format!("creating {}", store.display()));
+        let store = std::fs::create_dir_all(&store).and_then(|()| store.canonicalize());
+        let store = store.map_err(failed)?;
         let ms = options.expiry.as_millis();
+        let retention_ms = ms.max(BACKUP_INTERVAL.as_millis());
+        let settings = [
+            format!("log.producer_expiry={ms}ms"),
+            format!("groups.offsets_retention={ms}ms"),
+            format!("tier.url={}", store.display()),
+            format!("backup.interval={}ms", BACKUP_INTERVAL.as_millis()),
+            format!("backup.retention={retention_ms}ms"),
+            format!("tier.delete_delay={retention_ms}ms"),
+        ];
         for spec in &mut specs {
             spec.certificates = Some(options.certificates.clone());
-            for setting in ["log.producer_expiry", "groups.offsets_retention"] {
-                let setting = format!("{setting}={ms}ms");
-                spec.flags.extend(["--set".to_owned(), setting]);
+            for setting in &settings {
+                spec.flags.extend(["--set".to_owned(), setting.clone()]);
             }
         }
         let mut cluster = Cluster::start_all(&options.cluster.program, specs)?;
@@ -246,7 +262,11 @@ impl Harness<'_> {
         let tls = administrator(&options.certificates)?;
         let reach: ClientOptions = cluster.client_options().tls(Some(tls.clone()));
         let client = Client::connect(reach.clone()).await?;
-        for (name, partitions) in [(PERMANENT_TOPIC, PARTITIONS), (SINGLE_BATCH_TOPIC, 1)] {
+        for (name, partitions) in [
+            (PERMANENT_TOPIC, PARTITIONS),
+            (SINGLE_BATCH_TOPIC, 1),
+            (JOBS_TOPIC, PARTITIONS),
+        ] {
             let topic = NewTopic::new(name, partitions).replication_factor(REPLICAS as i32);
             client.admin().create_topic(topic).await?;
         }
@@ -268,6 +288,7 @@ impl Harness<'_> {
             written: VecDeque::new(),
         };
         harness.authorize_token_user().await?;
+        harness.configure_queue().await?;
         harness.wait_in_sync().await?;
         Ok(harness)
     }
