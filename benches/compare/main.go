@@ -6,6 +6,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/binary"
 	"encoding/json"
 	"flag"
 	"fmt"
@@ -13,9 +14,9 @@ import (
 	"math"
 	"math/rand"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -36,22 +37,62 @@ var (
 	create   = flag.Int("create", 0, "only create the topic, with this many partitions")
 	replicas = flag.Int("replicas", 1, "the replication factor of a new topic")
 	ca       = flag.String("ca", "", "use TLS, and trust this certificate")
+	bare     = flag.String("bare", "", "use plain files in this directory instead of a broker")
 )
+
+type measures map[string]float64
+
+func (result measures) addPercentiles(prefix string, waits []time.Duration) {
+	slices.Sort(waits)
+	result[prefix+"p50_ms"] = waits[len(waits)/2].Seconds() * 1e3
+	result[prefix+"p99_ms"] = waits[len(waits)*99/100].Seconds() * 1e3
+}
+
+func check(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
+}
+
+func must[T any](value T, err error) T {
+	check(err)
+	return value
+}
+
+func randomBytes(count int) []byte {
+	data := make([]byte, count)
+	rand.New(rand.NewSource(1)).Read(data)
+	return data
+}
+
+// Latency counts from when a record was due, so that a stall is not hidden.
+func dueTime(began time.Time, number int) time.Time {
+	return began.Add(time.Duration(number) * time.Second / time.Duration(*rate))
+}
 
 func main() {
 	flag.Parse()
+	if *create > 0 && *bare != "" {
+		check(os.MkdirAll(filepath.Join(*bare, *topic), 0o700))
+		return
+	}
 	if *create > 0 {
 		createTopic()
 		return
 	}
 	fmt.Println()
-	result := map[string]float64{}
+	result := measures{}
 	began := time.Now()
 	var records int64
-	if *consume > 0 {
+	switch {
+	case *bare != "":
+		records = runBare(result)
+	case *consume > 0:
 		records = read()
-	} else {
-		records = write(result)
+	case *rate > 0:
+		records = writePaced(result)
+	default:
+		records = write()
 	}
 	result["records"] = float64(records)
 	result["mb_per_second"] = float64(records) * float64(*size) / 1e6 / time.Since(began).Seconds()
@@ -106,52 +147,91 @@ func read() (records int64) {
 	return records
 }
 
-// With a rate, latency counts from when a record was due, so that a stall is not hidden.
-func write(result map[string]float64) int64 {
-	linger := 5 * time.Millisecond
-	if *rate > 0 {
-		linger = 0
-	}
+// Returns a producer that is connected and has its ID.
+func producer(linger time.Duration) *kgo.Client {
 	writer := client(kgo.DefaultProduceTopic(*topic), kgo.ProducerBatchMaxBytes(int32(*batch)), kgo.ProducerLinger(linger),
 		kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.MaxBufferedRecords((64<<20) / *size),
 		kgo.RecordPartitioner(kgo.UniformBytesPartitioner(*batch, false, false, nil)))
+	check(writer.ProduceSync(context.Background(), &kgo.Record{Value: make([]byte, *size)}).FirstErr())
+	return writer
+}
+
+func write() int64 {
+	writer := producer(5 * time.Millisecond)
 	defer writer.Close()
-	value := make([]byte, *size)
-	rand.New(rand.NewSource(1)).Read(value)
-	ctx := context.Background()
-	if err := writer.ProduceSync(ctx, &kgo.Record{Value: value}).FirstErr(); err != nil {
-		log.Fatal(err)
-	}
+	value, ctx := randomBytes(*size), context.Background()
 	var acknowledged atomic.Int64
-	var lock sync.Mutex
-	var waits []time.Duration
-	done := func(record *kgo.Record, err error) {
-		if err != nil {
-			log.Fatal(err)
-		}
+	done := func(_ *kgo.Record, err error) {
+		check(err)
 		acknowledged.Add(1)
 	}
 	began := time.Now()
 	for n := 0; n < *limit && (n%256 != 0 || time.Since(began) < *length); n++ {
-		if *rate == 0 {
-			writer.Produce(ctx, &kgo.Record{Value: value, Timestamp: began}, done)
-			continue
+		writer.Produce(ctx, &kgo.Record{Value: value, Timestamp: began}, done)
+	}
+	check(writer.Flush(ctx))
+	return acknowledged.Load()
+}
+
+func endOffsets(ctx context.Context, admin *kgo.Client) map[int32]kgo.Offset {
+	metadata := kmsg.NewPtrMetadataRequest()
+	metadata.Topics = []kmsg.MetadataRequestTopic{{Topic: topic}}
+	request := kmsg.NewPtrListOffsetsRequest()
+	request.Topics = []kmsg.ListOffsetsRequestTopic{{Topic: *topic}}
+	for _, partition := range must(metadata.RequestWith(ctx, admin)).Topics[0].Partitions {
+		latest := kmsg.ListOffsetsRequestTopicPartition{Partition: partition.Partition, CurrentLeaderEpoch: -1, Timestamp: -1}
+		request.Topics[0].Partitions = append(request.Topics[0].Partitions, latest)
+	}
+	offsets := map[int32]kgo.Offset{}
+	for _, partition := range must(request.RequestWith(ctx, admin)).Topics[0].Partitions {
+		if kerr.IsRetriable(kerr.ErrorForCode(partition.ErrorCode)) {
+			time.Sleep(100 * time.Millisecond)
+			return endOffsets(ctx, admin)
 		}
-		due := began.Add(time.Duration(n) * time.Second / time.Duration(*rate))
+		check(kerr.ErrorForCode(partition.ErrorCode))
+		offsets[partition.Partition] = kgo.NewOffset().At(partition.Offset)
+	}
+	return offsets
+}
+
+// Measures the time until each record is acknowledged, and until a consumer has it. A record's key is its number.
+func writePaced(result measures) int64 {
+	writer := producer(0)
+	defer writer.Close()
+	ctx, cancel := context.WithTimeout(context.Background(), *length+30*time.Second)
+	defer cancel()
+	reader := client(kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{*topic: endOffsets(ctx, writer)}))
+	defer reader.Close()
+	// A first record shows that the consumer is connected.
+	check(writer.ProduceSync(ctx, &kgo.Record{}).FirstErr())
+	check(reader.PollFetches(ctx).Err0())
+	count := int(length.Seconds() * float64(*rate))
+	acknowledged, received := make([]time.Duration, count), make([]time.Duration, 0, count)
+	began, complete := time.Now(), make(chan struct{})
+	go func() {
+		for len(received) < count {
+			fetches := reader.PollFetches(ctx)
+			check(ctx.Err())
+			fetches.EachRecord(func(record *kgo.Record) {
+				if record.Key != nil {
+					received = append(received, time.Since(dueTime(began, int(binary.BigEndian.Uint64(record.Key)))))
+				}
+			})
+		}
+		close(complete)
+	}()
+	value := randomBytes(*size)
+	for n := range count {
+		due := dueTime(began, n)
 		time.Sleep(time.Until(due))
-		writer.Produce(ctx, &kgo.Record{Value: value}, func(record *kgo.Record, err error) {
-			done(record, err)
-			lock.Lock()
-			waits = append(waits, time.Since(due))
-			lock.Unlock()
+		writer.Produce(ctx, &kgo.Record{Key: binary.BigEndian.AppendUint64(nil, uint64(n)), Value: value}, func(_ *kgo.Record, err error) {
+			check(err)
+			acknowledged[n] = time.Since(due)
 		})
 	}
-	if err := writer.Flush(ctx); err != nil {
-		log.Fatal(err)
-	}
-	if slices.Sort(waits); len(waits) > 0 {
-		result["p50_ms"] = waits[len(waits)/2].Seconds() * 1e3
-		result["p99_ms"] = waits[len(waits)*99/100].Seconds() * 1e3
-	}
-	return acknowledged.Load()
+	check(writer.Flush(ctx))
+	<-complete
+	result.addPercentiles("", acknowledged)
+	result.addPercentiles("end_to_end_", received)
+	return int64(count)
 }

@@ -28,17 +28,19 @@ def tables(results: Results, systems: list[str]) -> str:
 
 
 def chart(results: Results) -> str:
-    """Draws the median throughput of one broker as SVG."""
-    rows = {name: row for name, row in results[THROUGHPUT].items() if row.keys() >= COLORS.keys() and "brokers" not in name}
-    scale = 500 / max((median(row[system]) for row in rows.values() for system in COLORS), default=1)
-    parts = ['<rect width="100%" height="100%" fill="white"/>', '<text x="12" y="24" font-weight="bold">One broker, MB/s</text>']
-    for index, (system, color) in enumerate(COLORS.items()):
+    """Draws the median throughput as SVG."""
+    measured = results.get(THROUGHPUT, {})
+    colors = {system: color for system, color in COLORS.items() if any(system in row for row in measured.values())}
+    rows = {name: row for name, row in measured.items() if row.keys() >= colors.keys()}
+    scale = 500 / max((median(row[system]) for row in rows.values() for system in colors), default=1)
+    parts = ['<rect width="100%" height="100%" fill="white"/>', '<text x="12" y="24" font-weight="bold">Throughput, MB/s</text>']
+    for index, (system, color) in enumerate(colors.items()):
         x = 170 + 170 * index
         parts.append(f'<rect x="{x}" y="13" width="12" height="12" fill="{color}"/><text x="{x + 18}" y="24">{system}</text>')
     y = 42
     for name, row in rows.items():
         parts.append(f'<text x="160" y="{y + 24}" text-anchor="end">{escape(name)}</text>')
-        for system, color in COLORS.items():
+        for system, color in colors.items():
             value = median(row[system])
             parts.append(f'<rect x="170" y="{y}" width="{value * scale:.0f}" height="12" fill="{color}"/>')
             parts.append(f'<text x="{175 + value * scale:.0f}" y="{y + 10}" font-size="11">{number(value)}</text>')

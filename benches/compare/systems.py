@@ -1,12 +1,12 @@
-"""Starts the compared brokers on loopback, and reads their resource use."""
+"""Starts the compared brokers on loopback, reads their resource use, and empties their page cache."""
 
 import json
 import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -22,19 +22,33 @@ def output(*command: object, **variables: object) -> str:
 
 @dataclass
 class Cluster:
-    pids: list[int]
-    address: str
-    tls_address: str
-    grpc_address: str | None = None
+    """A system under test. The bare disk has no processes and no address."""
 
-    def usage(self) -> tuple[float, int]:
-        """Returns the brokers' CPU seconds and minor page faults."""
-        ticks = faults = 0
-        for pid in self.pids:
-            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-            ticks += int(fields[11]) + int(fields[12])
-            faults += int(fields[7])
-        return ticks / os.sysconf("SC_CLK_TCK"), faults
+    directory: Path
+    pids: list[int]
+    address: str = ""
+    tls_address: str = ""
+    grpc_address: str = ""
+    # Returns the new process IDs. The kernel does not evict pages that a process has mapped.
+    restart: Callable[[], list[int]] | None = None
+
+    def cpu_seconds(self) -> float:
+        stats = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self.pids)
+        return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
+
+    def evict(self) -> None:
+        """Removes the system's files from the page cache."""
+        if self.restart:
+            self.pids = self.restart()
+        os.sync()
+        for path in self.directory.rglob("*"):
+            if path.name != "ring":
+                with suppress(FileNotFoundError, IsADirectoryError), path.open("rb") as file:
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def bytes_read_from_disk() -> int:
+    return int(Path("/proc/vmstat").read_text().partition("pgpgin")[2].split()[0]) * 1024
 
 
 def free_port() -> int:
@@ -42,15 +56,33 @@ def free_port() -> int:
 
 
 @contextmanager
-def timberline(binary: Path, work: Path, brokers: int) -> Iterator[Cluster]:
+def bare_disk(work: Path, _brokers: int) -> Iterator[Cluster]:
+    (work / "bare").mkdir()
+    try:
+        yield Cluster(work / "bare", [])
+    finally:
+        shutil.rmtree(work / "bare")
+
+
+@contextmanager
+def timberline(binary: Path, has_backup: bool, work: Path, brokers: int) -> Iterator[Cluster]:
     port, keys = free_port(), work / "certificates"
     env = {"TIMBERLINE_DEV_DIR": work / "cluster", "XDG_STATE_HOME": work / "state"}
     tls = ["kafka=optional", "client_certificates=false", f"certificate_file={keys}/broker.pem", f"key_file={keys}/broker.key"]
+    options = [f"--set=tls.{key}" for key in tls] + (["--tier", "--set=backup.interval=10s"] if has_backup else [])
+
+    def pids() -> list[int]:
+        return [broker["pid"] for broker in json.loads(output(binary, "dev", "status", "-o", "json", **env))["brokers"]]
+
+    def restart() -> list[int]:
+        for broker in range(1, brokers + 1):
+            output(binary, "dev", "restart", broker, **env)
+        return pids()
+
     try:
-        output(binary, "dev", "up", "--brokers", brokers, "--base-port", port, "--detach", *(f"--set=tls.{key}" for key in tls), **env)
-        status = json.loads(output(binary, "dev", "status", "-o", "json", **env))
+        output(binary, "dev", "up", "--brokers", brokers, "--base-port", port, "--detach", *options, **env)
         address = f"127.0.0.1:{port + 3}"
-        yield Cluster([broker["pid"] for broker in status["brokers"]], address, address, f"127.0.0.1:{port}")
+        yield Cluster(work / "cluster", pids(), address, address, f"127.0.0.1:{port}", restart)
     finally:
         output(binary, "dev", "down", **env)
         shutil.rmtree(work / "cluster")
@@ -72,6 +104,6 @@ def kafka(synced: bool, work: Path, brokers: int) -> Iterator[Cluster]:
         )
     try:
         output(KAFKA, "up", brokers, **env)
-        yield Cluster([int(pid) for pid in output(KAFKA, "pids", **env).split()], address, tls_address)
+        yield Cluster(work / "kafka/data", [int(pid) for pid in output(KAFKA, "pids", **env).split()], address, tls_address)
     finally:
         output(KAFKA, "down", **env)
