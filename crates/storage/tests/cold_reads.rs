@@ -32,14 +32,18 @@ fn open(dir: &Path) -> Store {
     opened.unwrap().store
 }
 
-/// Writes one segment with one record in each batch, and syncs it.
+/// Writes a sealed segment of 12 MiB and the start of another, with one record in each batch.
 fn fill(store: &Store) -> Arc<RaftLog> {
     let spec = ReplicaSpec {
         replica: ReplicaId(1),
         topic: Uuid::from_u128(1),
         partition: 0,
     };
-    let log = store.create_replica(spec, LogConfig::default()).unwrap();
+    let config = LogConfig {
+        segment_bytes: 12 * MIB,
+        ..LogConfig::default()
+    };
+    let log = store.create_replica(spec, config).unwrap();
     let mut builder = BatchBuilder::new(Codec::None, TimestampType::CreateTime);
     let value = vec![7; (MIB as i64 / BATCHES_PER_MIB) as usize];
     builder.append(1, None, Some(&value), &[]).unwrap();
@@ -49,16 +53,18 @@ fn fill(store: &Store) -> Arc<RaftLog> {
     }
     store.close().unwrap();
     log.commit_to(log.last_index());
-    // Recovery would verify the entries that it does not know to be committed.
+    // Without a footer, the first read would verify the whole segment to index it.
+    store.run_seal(store.begin_seal().unwrap()).unwrap();
     store.checkpoint_now(true).unwrap();
     log
 }
 
-fn segment(dir: &Path) -> File {
+fn first_segment(dir: &Path) -> File {
     let topic = dir
         .join("logs")
         .join(Uuid::from_u128(1).simple().to_string());
-    let path = topic.read_dir().unwrap().next().unwrap().unwrap().path();
+    let paths = topic.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let path = paths.min().unwrap();
     OpenOptions::new()
         .read(true)
         .write(true)
@@ -87,12 +93,12 @@ fn pages_that_the_kernel_reads_ahead_are_verified_again() {
     }
     let store = open(dir.path());
     let log = fill(&store);
-    let file = segment(dir.path());
+    let file = first_segment(dir.path());
     file.write_all_at(b"rot", 9 * MIB + (32 << 10)).unwrap();
     file.sync_all().unwrap();
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
     // This stands for a kernel that reads far ahead.
-    let mut rest = vec![0; 10 * MIB as usize];
+    let mut rest = vec![0; 7 * MIB as usize];
     file.read_exact_at(&mut rest, 4 * MIB).unwrap();
 
     let _running = store.start(Arc::new(NoopListener)).unwrap();
