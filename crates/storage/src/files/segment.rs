@@ -470,9 +470,9 @@ impl Segment {
     }
 
     /// Returns the bytes of a range that this process wrote or verified. The result is empty if they
-    /// are not in memory, or start in a suspect range; they must then be verified again.
+    /// are not in memory, or start in an unchecked range; they must then be verified again.
     pub(crate) fn slice(self: &Arc<Self>, shared: &Shared, from: u64, len: usize) -> Result<Bytes> {
-        if self.verified.next_suspect(from) == from {
+        if self.verified.next_unchecked(from) == from {
             return Ok(Bytes::new());
         }
         let handle = self.read_handle(shared)?;
@@ -679,10 +679,10 @@ impl Segment {
         }
     }
 
-    /// Like [`Segment::trusted_until`], but also ends at a suspect range.
+    /// Like [`Segment::trusted_until`], but also ends at an unchecked range.
     pub(crate) fn readable_until(&self, pos: u64) -> u64 {
         let trusted = self.trusted_until(pos);
-        trusted.min(self.verified.next_suspect(pos))
+        trusted.min(self.verified.next_unchecked(pos))
     }
 
     pub(crate) fn set_verified(&self, from: u64, to: u64) {

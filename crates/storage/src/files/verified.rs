@@ -1,9 +1,9 @@
 //! What cold reads have verified in a segment, and which of them are running.
 //!
 //! A read from the disk makes the kernel read further pages. They then look as if they had never
-//! left the page cache, so the range after such a read is *suspect* until it is verified too.
+//! left the page cache, so the range after such a read is *unchecked* until it is verified too.
 //!
-//! **Invariant.** A suspect range starts at a frame.
+//! **Invariant.** An unchecked range starts at a frame.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use crate::format::ranges::Ranges;
 /// How long a cold read shows that the disk responds.
 const JUST_VERIFIED_FOR: Duration = Duration::from_secs(1);
 /// How far the kernel is assumed to read ahead at most, in bytes.
-const SUSPECT_BYTES: u64 = 32 << 20;
+const UNCHECKED_BYTES: u64 = 32 << 20;
 
 #[derive(Debug, Default)]
 pub(crate) struct Verified {
@@ -26,7 +26,7 @@ pub(crate) struct Verified {
 #[derive(Debug, Default)]
 struct State {
     ranges: Ranges,
-    suspect: Ranges,
+    unchecked: Ranges,
     /// The range that was verified last, and when.
     last: Option<(Range<u64>, Instant)>,
     /// The number of ranges verified so far.
@@ -55,15 +55,15 @@ impl Verified {
     pub(crate) fn add(&self, from: u64, to: u64) {
         let mut state = self.state.lock();
         state.ranges.add(from, to);
-        state.suspect.remove(from, to);
+        state.unchecked.remove(from, to);
         state.last = Some((from..to, Instant::now()));
         state.count += 1;
     }
 
-    /// Marks the range after a cold read as suspect. `end` is the segment's end.
-    pub(crate) fn suspect_from(&self, pos: u64, end: u64) {
-        let to = end.min(pos + SUSPECT_BYTES);
-        self.state.lock().suspect.add(pos, to);
+    /// Marks the range after a cold read as unchecked. `end` is the segment's end.
+    pub(crate) fn unchecked_from(&self, pos: u64, end: u64) {
+        let to = end.min(pos + UNCHECKED_BYTES);
+        self.state.lock().unchecked.add(pos, to);
     }
 
     /// The end of the verified range that holds `pos`, or `pos` itself.
@@ -71,10 +71,10 @@ impl Verified {
         self.state.lock().ranges.end_at(pos)
     }
 
-    /// The first suspect position at or after `pos`, or `u64::MAX`.
-    pub(crate) fn next_suspect(&self, pos: u64) -> u64 {
+    /// The first unchecked position at or after `pos`, or `u64::MAX`.
+    pub(crate) fn next_unchecked(&self, pos: u64) -> u64 {
         let state = self.state.lock();
-        state.suspect.next_from(pos).unwrap_or(u64::MAX)
+        state.unchecked.next_from(pos).unwrap_or(u64::MAX)
     }
 
     pub(crate) fn was_just_verified(&self, pos: u64) -> bool {

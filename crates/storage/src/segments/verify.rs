@@ -132,7 +132,7 @@ impl SegmentList {
             break;
         }
         if was_evicted {
-            segment.verified.suspect_from(at, end);
+            segment.verified.unchecked_from(at, end);
         }
         segment.set_verified(pos, at);
         Ok(())
