@@ -157,10 +157,14 @@ impl EntryReader {
         if let Some(damage) = segment.damage_at(0).filter(|_| segment.is_missing()) {
             return Err(damaged(damage));
         }
-        let Some(index) = segment.index() else {
-            return Ok(Start::Cold(segment, ColdTask::LoadIndex));
+        let entry = match segment.index() {
+            Some(index) => index.by_index(from).map(Into::into),
+            None => match segment.find_without_index(|known| known.by_index(from)) {
+                None => return Ok(Start::Cold(segment, ColdTask::LoadIndex)),
+                found => found,
+            },
         };
-        let Some(entry) = index.by_index(from) else {
+        let Some(entry) = entry else {
             return Ok(Start::At(segment, FIRST_FRAME));
         };
         if segment.trusted_until(entry.pos) <= entry.pos {

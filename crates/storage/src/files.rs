@@ -7,6 +7,7 @@ pub(crate) mod descriptors;
 pub(crate) mod dirs;
 pub(crate) mod failed_writes;
 pub(crate) mod handles;
+pub(crate) mod partial_index;
 pub(crate) mod pool;
 pub(crate) mod read_ahead;
 pub(crate) mod segment;

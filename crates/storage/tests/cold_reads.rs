@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use timberline_record::{Batch, BatchBuilder, Codec, TimestampType};
 use timberline_storage::disk::{RealDisk, is_in_memory};
 use timberline_storage::{
-    Error, Listener, LogConfig, RaftLog, ReadOutcome, ReplicaId, ReplicaSpec, Store, StoreOptions,
+    Error, FramesOutcome, Listener, LogConfig, RaftLog, ReadOutcome, ReplicaId, ReplicaSpec, Store,
+    StoreOptions,
 };
 use uuid::Uuid;
 
@@ -32,29 +33,34 @@ fn open(dir: &Path) -> Store {
     opened.unwrap().store
 }
 
-/// Writes a sealed segment of 12 MiB and the start of another, with one record in each batch.
-fn fill(store: &Store) -> Arc<RaftLog> {
+fn batch() -> Batch {
+    let mut builder = BatchBuilder::new(Codec::None, TimestampType::CreateTime);
+    let value = vec![7; (MIB as i64 / BATCHES_PER_MIB) as usize];
+    builder.append(1, None, Some(&value), &[]).unwrap();
+    builder.build(None).unwrap()
+}
+
+/// Writes 14 MiB, with one record in each batch, and seals the full segments.
+fn fill(store: &Store, segment_bytes: u64) -> Arc<RaftLog> {
     let spec = ReplicaSpec {
         replica: ReplicaId(1),
         topic: Uuid::from_u128(1),
         partition: 0,
     };
     let config = LogConfig {
-        segment_bytes: 12 * MIB,
+        segment_bytes,
         ..LogConfig::default()
     };
     let log = store.create_replica(spec, config).unwrap();
-    let mut builder = BatchBuilder::new(Codec::None, TimestampType::CreateTime);
-    let value = vec![7; (MIB as i64 / BATCHES_PER_MIB) as usize];
-    builder.append(1, None, Some(&value), &[]).unwrap();
-    let batch = builder.build(None).unwrap();
+    let batch = batch();
     for _ in 0..BATCHES {
         log.append_batch(1, &batch, 1).unwrap();
     }
     store.close().unwrap();
     log.commit_to(log.last_index());
-    // Without a footer, the first read would verify the whole segment to index it.
-    store.run_seal(store.begin_seal().unwrap()).unwrap();
+    while let Some(seal) = store.begin_seal() {
+        store.run_seal(seal).unwrap();
+    }
     store.checkpoint_now(true).unwrap();
     log
 }
@@ -92,7 +98,7 @@ fn pages_that_the_kernel_reads_ahead_are_verified_again() {
         return eprintln!("SKIPPED: pages of this file system cannot be evicted");
     }
     let store = open(dir.path());
-    let log = fill(&store);
+    let log = fill(&store, 12 * MIB);
     let file = first_segment(dir.path());
     file.write_all_at(b"rot", 9 * MIB + (32 << 10)).unwrap();
     file.sync_all().unwrap();
@@ -110,7 +116,7 @@ fn pages_that_the_kernel_reads_ahead_are_verified_again() {
 #[test]
 fn the_next_range_is_verified_before_a_sequential_reader_needs_it() {
     let dir = tempfile::tempdir().unwrap();
-    fill(&open(dir.path()));
+    fill(&open(dir.path()), 12 * MIB);
     let store = open(dir.path());
     let log = store.log(ReplicaId(1)).unwrap();
     log.commit_to(log.last_index());
@@ -130,4 +136,49 @@ fn the_next_range_is_verified_before_a_sequential_reader_needs_it() {
         std::thread::sleep(Duration::from_millis(5));
     }
     assert!(is_cold(9));
+}
+
+#[test]
+fn after_a_restart_sequential_and_live_readers_do_not_scan_the_active_segment() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(&open(dir.path()), 100 * MIB);
+    // A scan would find this.
+    let damaged = 9 * BATCHES_PER_MIB;
+    first_segment(dir.path())
+        .write_all_at(b"rot", 9 * MIB + (32 << 10))
+        .unwrap();
+    let store = open(dir.path());
+    let log = store.log(ReplicaId(1)).unwrap();
+    for _ in 0..3 {
+        log.append_batch(1, &batch(), 1).unwrap();
+    }
+    log.commit_to(log.last_index());
+    assert_eq!(log.segments().count(), 1);
+    // Each read has a new cursor, as for a client without a fetch session.
+    let read = |offset| {
+        let mut batches = log
+            .records()
+            .read_blocking(&mut log.records().cursor(offset), 1)?;
+        Ok(Batch::parse(batches.remove(0))
+            .unwrap()
+            .header()
+            .base_offset)
+    };
+    for offset in (BATCHES..BATCHES + 3).chain(0..7 * BATCHES_PER_MIB) {
+        assert_eq!(read(offset).unwrap(), offset);
+    }
+    let last = log.last_index();
+    assert!(matches!(
+        log.frames(last, last, 1).unwrap(),
+        FramesOutcome::Frames(_)
+    ));
+    assert!(log.bytes_after(last - 1) < MIB);
+    assert_eq!(log.segments().quarantined(), []);
+
+    for offset in (0..BATCHES + 3).rev() {
+        match read(offset) {
+            Err(Error::Damaged { .. }) => assert_eq!(offset, damaged),
+            found => assert!(found.unwrap() == offset && offset != damaged),
+        }
+    }
 }

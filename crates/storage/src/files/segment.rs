@@ -19,9 +19,11 @@ use crate::disk::{DiskFile, MappedFile, OpenMode};
 use crate::error::{Error, Result, full_or, is_unreadable, unreadable_is_empty};
 use crate::files::Shared;
 use crate::files::age::SegmentAge;
+use crate::files::partial_index::{FrameStart, PartialIndex};
 use crate::files::trusted::TrustedFrom;
 use crate::files::verified::Verified;
 use crate::format::file_header::{FIRST_FRAME, FileHeader};
+use crate::format::frame::FrameHeader;
 use crate::format::index::{PayloadSummary, SparseIndex};
 use crate::format::kind::SegmentKind;
 use crate::format::position::LogPosition;
@@ -124,6 +126,8 @@ pub(crate) struct Segment {
     /// How often damage has passed or was repaired.
     repairs: AtomicU64,
     index: Mutex<Option<Arc<SparseIndex>>>,
+    /// Empty while there is an index.
+    partial_index: Mutex<PartialIndex>,
     handle: Mutex<Option<Arc<Handle>>>,
     maps: Mutex<Maps>,
     /// Held while the file is synced.
@@ -166,6 +170,7 @@ impl Segment {
             damaged: Mutex::default(),
             repairs: AtomicU64::new(0),
             index: Mutex::new(None),
+            partial_index: Mutex::default(),
             handle: Mutex::new(None),
             maps: Mutex::default(),
             syncing: Mutex::new(()),
@@ -250,6 +255,7 @@ impl Segment {
         let made = std::mem::take(&mut maps.made);
         maps.truncated.extend(made);
         drop(maps);
+        *self.partial_index.lock() = PartialIndex::default();
         let mut index = self.index.lock();
         if let Some(index) = index.as_mut() {
             Arc::make_mut(index).truncate(end);
@@ -623,16 +629,32 @@ impl Segment {
 
     pub(crate) fn index_push(
         &self,
-        index: u64,
-        offset: i64,
+        header: &FrameHeader,
         pos: u64,
         chain: u64,
         noted: PayloadSummary,
     ) {
         self.age.track_timestamp(noted.max_timestamp);
-        if let Some(sparse) = self.index.lock().as_mut() {
-            Arc::make_mut(sparse).push(index, offset, pos, chain, noted);
+        match self.index.lock().as_mut().map(Arc::make_mut) {
+            Some(index) => index.push(header.index, header.base_offset, pos, chain, noted),
+            None => self.partial_index.lock().add(header, pos),
         }
+    }
+
+    /// Adds a verified frame to the partial index, unless there is a whole one.
+    pub(crate) fn index_verified(&self, header: &FrameHeader, pos: u64) {
+        if !self.is_sealed() && self.index.lock().is_none() {
+            self.partial_index.lock().add(header, pos);
+        }
+    }
+
+    /// Searches the partial index. Only a scan of the whole segment can index around damage.
+    pub(crate) fn find_without_index(
+        &self,
+        find: impl FnOnce(&PartialIndex) -> Option<FrameStart>,
+    ) -> Option<FrameStart> {
+        let found = find(&self.partial_index.lock())?;
+        (found.pos < self.end() && self.damaged.lock().is_empty()).then_some(found)
     }
 
     pub(crate) fn index(&self) -> Option<Arc<SparseIndex>> {
@@ -654,6 +676,7 @@ impl Segment {
             return false;
         }
         *slot = Some(Arc::new(index.clone()));
+        *self.partial_index.lock() = PartialIndex::default();
         true
     }
 

@@ -276,8 +276,7 @@ impl RaftLog {
             },
         };
         segment.index_push(
-            header.index,
-            header.base_offset,
+            header,
             pos,
             state.tail.chain,
             PayloadSummary::of(header, pos, payload),

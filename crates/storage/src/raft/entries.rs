@@ -43,7 +43,7 @@ impl RaftLog {
     }
 
     /// Estimates the bytes after entry `index`, without I/O. Overestimates by up to about
-    /// `INDEX_INTERVAL_BYTES`, or counts the whole segment if its index is not loaded.
+    /// `INDEX_INTERVAL_BYTES`, or counts the whole segment if the entry is not indexed.
     pub fn bytes_after(&self, index: u64) -> u64 {
         if index >= self.last_index() {
             return 0;
@@ -55,7 +55,10 @@ impl RaftLog {
         let Some(part) = after.checked_sub(1).map(|at| &files[at]) else {
             return whole;
         };
-        let known = part.index().and_then(|index| index.by_index(next));
+        let known = match part.index() {
+            Some(index) => index.by_index(next).map(Into::into),
+            None => part.find_without_index(|known| known.by_index(next)),
+        };
         let from = known.map_or(FIRST_FRAME, |entry| entry.pos);
         whole + part.end().saturating_sub(from)
     }

@@ -264,10 +264,15 @@ impl Records {
         if let Some(damage) = segment.damage_of_offset(offset) {
             return Err(damaged(&damage, offset));
         }
-        let Some(index) = segment.index() else {
-            return Ok(Step::Cold(segment, ColdTask::LoadIndex));
+        let entry = match segment.index() {
+            Some(index) => index.by_offset(offset).map(Into::into),
+            None if offset == segment.first.next_offset && !segment.is_sealed() => None,
+            None => match segment.find_without_index(|known| known.by_offset(offset)) {
+                None => return Ok(Step::Cold(segment, ColdTask::LoadIndex)),
+                found => found,
+            },
         };
-        let Some(entry) = index.by_offset(offset) else {
+        let Some(entry) = entry else {
             return Ok(Step::At(segment, FIRST_FRAME));
         };
         if segment.trusted_until(entry.pos) <= entry.pos {
@@ -280,10 +285,7 @@ impl Records {
             if header.is_empty() {
                 return Ok(Step::Cold(segment, ColdTask::Verify { pos: entry.pos }));
             }
-            let header = FrameHeader::decode(&header);
-            let confirmed =
-                header.is_ok_and(|h| h.base_offset == entry.offset && h.index == entry.index);
-            if !confirmed {
+            if !FrameHeader::decode(&header).is_ok_and(|h| entry.confirmed_by(&h)) {
                 return Ok(Step::Cold(segment, ColdTask::RebuildIndex));
             }
         }

@@ -113,6 +113,7 @@ impl SegmentList {
                     };
                     match follows {
                         Ok(()) => {
+                            segment.index_verified(&header, at);
                             at += header.frame_len();
                             last = Some(header);
                             continue;
