@@ -9,7 +9,7 @@ use super::{LogState, RaftLog};
 use crate::Ages;
 use crate::error::{Error, Result, full_or};
 use crate::files::bad_sectors::is_blocked;
-use crate::files::segment::{PAGE, Segment};
+use crate::files::segment::{PAGE, Segment, WINDOW_BYTES_MAX};
 use crate::format::footer::Footer;
 use crate::format::index::SparseIndex;
 use crate::format::kind::SegmentKind;
@@ -25,6 +25,7 @@ use crate::raft::mid_segment::MidSegmentBoundary;
 pub struct PendingSeal {
     pub(super) log: Arc<RaftLog>,
     file: CompleteSegment,
+    was_scanned: bool,
 }
 
 /// A closed, fully committed segment and the state for its footer.
@@ -117,7 +118,11 @@ impl RaftLog {
         let mut queue = self.scheduler.queue.lock();
         for file in closed {
             let log = self.clone();
-            queue.seals.push_back(PendingSeal { log, file });
+            queue.seals.push_back(PendingSeal {
+                log,
+                file,
+                was_scanned: false,
+            });
         }
         drop(queue);
         self.scheduler.wake_maintenance.notify_one();
@@ -157,6 +162,7 @@ impl RaftLog {
                         producers,
                         membership,
                     },
+                    was_scanned: false,
                 };
                 self.scheduler.queue.lock().seals.push_back(due);
                 self.scheduler.wake_maintenance.notify_one();
@@ -171,6 +177,20 @@ pub(crate) fn is_retriable(error: &Error) -> bool {
 }
 
 impl PendingSeal {
+    /// Whether sealing would first read a large segment to index it, as it must after a restart.
+    pub(crate) fn needs_scan(&self) -> bool {
+        let segment = &self.file.segment;
+        !self.was_scanned && segment.end() > WINDOW_BYTES_MAX && segment.index().is_none()
+    }
+
+    /// Builds the segment's index. [`PendingSeal::run`] tries again after an error. Blocking.
+    pub(crate) fn scan(&mut self) {
+        if self.needs_scan() && !self.file.segment.is_deleted() {
+            let _ = self.log.segments().load_index(&self.file.segment);
+        }
+        self.was_scanned = true;
+    }
+
     /// Writes the footer and syncs the segment. Blocking.
     ///
     /// # Errors

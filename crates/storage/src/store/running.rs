@@ -1,6 +1,6 @@
 //! The background threads of a data directory: the flusher, sync threads, a thread for early
 //! write-back and journal prewriting, a maintenance thread (sealing, checkpoints, idle segments),
-//! the segment pool thread, read-ahead threads and compaction threads.
+//! the indexer, the segment pool thread, read-ahead threads and compaction threads.
 //!
 //! All wait on condition variables or channels. The flusher writes one closing mark shortly after
 //! the last group commit. Otherwise idle threads wake only to release [free
@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use crate::error::{Error, Result};
 use crate::files::{Listener, read_ahead};
 use crate::free_memory::{self, RELEASE_INTERVAL};
+use crate::raft::seal::PendingSeal;
 use crate::raft::unsynced::WriteBack;
 use crate::store::Store;
 use crate::store::checkpoint::CheckpointSync;
@@ -86,8 +87,13 @@ impl Store {
             run_optional_tasks(&store, &aheads);
         })?);
         let store = self.clone();
+        let (indexer, unindexed) = channel();
+        threads.push(spawn(self, "indexer".into(), move || {
+            run_indexer(&store, &unindexed);
+        })?);
+        let store = self.clone();
         threads.push(spawn(self, "maintenance".into(), move || {
-            run_maintenance(&store, &work)
+            run_maintenance(&store, &work, &indexer)
         })?);
         let store = self.clone();
         threads.push(spawn(self, "segment-pool".into(), move || {
@@ -246,7 +252,22 @@ fn run_optional_tasks(store: &Store, work: &Receiver<OptionalTask>) {
     }
 }
 
-fn run_maintenance(store: &Store, pool: &Sender<Sync>) {
+/// Indexes segments and returns them for sealing. On the maintenance thread, reading a whole
+/// segment would delay checkpoints until the journal is full.
+fn run_indexer(store: &Store, seals: &Receiver<PendingSeal>) {
+    let scheduler = store.scheduler();
+    for mut seal in seals {
+        if scheduler.queue.lock().stop {
+            return;
+        }
+        seal.scan();
+        scheduler.queue.lock().seals.push_back(seal);
+        scheduler.wake_maintenance.notify_one();
+        free_memory::release_if_due();
+    }
+}
+
+fn run_maintenance(store: &Store, pool: &Sender<Sync>, indexer: &Sender<PendingSeal>) {
     let shared = store.shared();
     // When to retry deferred seals.
     let mut retry_at = None;
@@ -299,10 +320,12 @@ fn run_maintenance(store: &Store, pool: &Sender<Sync>) {
             // The result can be ignored, because a fatal error has already poisoned the directory.
             let _ = run_checkpoint(store, pool);
         }
-        if let Some(seal) = store.begin_seal() {
+        match store.begin_seal() {
+            Some(seal) if seal.needs_scan() => drop(indexer.send(seal)),
             // A deferred seal is retried. Other errors concern only the log, or have poisoned the
             // directory.
-            let _ = store.run_seal(seal);
+            Some(seal) => drop(store.run_seal(seal)),
+            None => {}
         }
         store.read_next_age();
         store.write_ages();
@@ -325,13 +348,15 @@ fn run_checkpoint(store: &Store, pool: &Sender<Sync>) -> Result<()> {
         store.run_checkpoint_sync(&sync)?;
         std::thread::sleep(started.elapsed().min(PAUSE_MAX));
     }
-    let (done, results) = channel();
-    for sync in syncs {
-        let _ = pool.send(Sync::Checkpoint(sync, done.clone()));
-    }
-    drop(done);
-    for result in results {
-        result?;
+    // Acknowledgements wait for direct syncs, which must not queue behind thousands of these.
+    let threads = store.shared().options.sync_threads.max(1);
+    while !syncs.is_empty() {
+        let (done, results) = channel();
+        for sync in syncs.drain(syncs.len().saturating_sub(threads)..) {
+            let _ = pool.send(Sync::Checkpoint(sync, done.clone()));
+        }
+        drop(done);
+        results.into_iter().collect::<Result<()>>()?;
     }
     store.finish_checkpoint(checkpoint)
 }
@@ -405,3 +430,6 @@ impl Store {
         self.finish_checkpoint(checkpoint)
     }
 }
+
+#[cfg(test)]
+mod tests;
