@@ -35,6 +35,9 @@ const READ_AHEAD_BYTES: usize = 1024;
 const SMALL_REQUEST_BYTES: usize = 64 << 10;
 /// Responses of this total size are sent without checking for further ones.
 const COMBINED_BYTES_MAX: usize = 4 << 10;
+/// A connection yields after writing this much. While a runtime thread copies a response, there may
+/// be no thread that polls the other connections.
+const WRITE_BYTES_MAX: usize = 256 << 10;
 
 /// A large request's share of the receive budget.
 type ReceivePermit = Option<OwnedSemaphorePermit>;
@@ -248,9 +251,31 @@ struct ResponseBuffers(VecDeque<Bytes>);
 
 impl ResponseBuffers {
     async fn send(&mut self, output: &mut WriteHalf<Connection>) -> io::Result<()> {
-        output.write_all_buf(&mut std::mem::take(self)).await?;
+        let mut rest = std::mem::take(self);
+        for _ in 1..rest.remaining().div_ceil(WRITE_BYTES_MAX) {
+            output
+                .write_all_buf(&mut rest.split_to(WRITE_BYTES_MAX))
+                .await?;
+            tokio::task::yield_now().await;
+        }
+        output.write_all_buf(&mut rest).await?;
         // TLS may have buffered data.
         output.flush().await
+    }
+
+    /// Removes and returns the first `bytes`. [`Buf::take`] would write only 16 buffers at a time.
+    fn split_to(&mut self, mut bytes: usize) -> ResponseBuffers {
+        let mut first = VecDeque::new();
+        while bytes > 0
+            && let Some(mut piece) = self.0.pop_front()
+        {
+            if piece.len() > bytes {
+                self.0.push_front(piece.split_off(bytes));
+            }
+            bytes -= piece.len();
+            first.push_back(piece);
+        }
+        ResponseBuffers(first)
     }
 }
 
@@ -404,3 +429,18 @@ const HTTP: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nCo
     This port speaks Kafka's protocol. Timberline's console and metrics are on the port of listen.http.\n";
 /// The TLS `protocol_version` alert (RFC 8446, section 6).
 const TLS: &[u8] = &[21, 3, 1, 0, 2, 2, 70];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_can_be_split_at_any_byte() {
+        for at in 0..=6 {
+            let mut rest = ResponseBuffers(["ab", "", "cde", "f"].map(Bytes::from).into());
+            let first = rest.split_to(at);
+            let parts = [first, rest].map(|part| Vec::from(part.0).concat());
+            assert_eq!(parts, [&b"abcdef"[..at], &b"abcdef"[at..]]);
+        }
+    }
+}
