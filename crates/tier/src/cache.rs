@@ -191,6 +191,11 @@ impl BlockCache {
         bytes
     }
 
+    /// Allows a block that a long replay has passed to be replaced early.
+    pub(crate) fn release(&self, block: Block) {
+        self.files.release(block);
+    }
+
     fn take_unread(&self, block: &Block) -> Option<Bytes> {
         self.files.mark_read(block);
         self.unread.lock().pop(block)

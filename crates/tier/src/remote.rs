@@ -25,6 +25,8 @@ const VERIFY_SEGMENTS_MAX: u64 = 64;
 const VERIFY_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of objects that are read ahead of one reader.
 const READ_AHEAD_OBJECTS_MAX: usize = 24;
+/// After this many consecutive blocks, a reader no longer fills the cache with what it has read.
+const REPLAY_BLOCKS_MIN: u32 = 16;
 
 /// The batches from an offset to the end of its block.
 #[derive(Debug)]
@@ -349,6 +351,11 @@ impl Remote {
         ) else {
             return;
         };
+        if streak >= REPLAY_BLOCKS_MIN
+            && let Some(passed) = segment.blocks(number.saturating_sub(1)..number).pop()
+        {
+            cache.release(passed);
+        }
         let run = (1 << (streak - 1).min(8)).min(RUN_BLOCKS_MAX);
         let end = (number / run + 2) * run;
         cache.read_ahead(&segment.blocks(number..end));

@@ -1,10 +1,16 @@
 //! Cached blocks on disk, one file each. The list of files is only in memory, so nothing is synced
 //! or recovered.
 //!
+//! A long replay overwrites the files of the blocks that it has passed. That needs no new pages,
+//! causes few disk writes, and leaves other blocks in the cache. A block that is then downloaded
+//! again stays like any other.
+//!
 //! **Invariant.** Space is reserved before a file is written and released after it is deleted, so
 //! the files never exceed the limit.
 
-use std::path::PathBuf;
+use std::io::Write;
+use std::num::NonZeroUsize;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
@@ -15,6 +21,12 @@ use super::Block;
 
 /// File sizes are rounded up to this, which also bounds the number of files.
 const FILE_BYTES_MIN: u64 = 16 << 10;
+/// This many released blocks stay, for readers that follow closely.
+const RELEASED_MIN: usize = 32;
+/// Maximum number of released blocks that are tracked. Older ones stay like any other.
+const RELEASED_MAX: NonZeroUsize = NonZeroUsize::MIN.saturating_add(1023);
+/// Maximum number of overwritten blocks that are remembered.
+const OVERWRITTEN_MAX: usize = 1 << 16;
 
 pub(super) struct Files {
     dir: PathBuf,
@@ -26,6 +38,10 @@ pub(super) struct Files {
 
 struct State {
     files: LruCache<Block, File>,
+    /// The blocks whose files may be overwritten.
+    released: LruCache<Block, ()>,
+    /// The checksums of overwritten blocks. A collision only keeps a block longer.
+    overwritten: LruCache<u32, ()>,
     next_number: u64,
     /// Includes files that are being written or deleted.
     bytes: u64,
@@ -51,6 +67,21 @@ impl State {
         }
         Some(file.number)
     }
+
+    /// Removes the block that was released first, and returns its file.
+    fn take_released(&mut self) -> Option<File> {
+        while self.released.len() > RELEASED_MIN {
+            let (block, ()) = self.released.pop_lru()?;
+            if self.files.peek(&block).is_some_and(|file| !file.is_unread) {
+                self.overwritten.put(block.crc, ());
+                if self.overwritten.len() > OVERWRITTEN_MAX {
+                    self.overwritten.pop_lru();
+                }
+                return self.files.pop(&block);
+            }
+        }
+        None
+    }
 }
 
 impl Files {
@@ -68,6 +99,8 @@ impl Files {
             limit: AtomicU64::new(bytes_max),
             state: Mutex::new(State {
                 files: LruCache::unbounded(),
+                released: LruCache::new(RELEASED_MAX),
+                overwritten: LruCache::unbounded(),
                 next_number: 0,
                 bytes: 0,
                 unread_bytes: 0,
@@ -106,6 +139,14 @@ impl Files {
         self.state.lock().touch(block);
     }
 
+    /// Allows a block's file to be overwritten, unless that has happened to the block before.
+    pub(super) fn release(&self, block: Block) {
+        let mut state = self.state.lock();
+        if !state.overwritten.contains(&block.crc) {
+            state.released.put(block, ());
+        }
+    }
+
     /// Whether more unread blocks would probably stay until they are read.
     pub(super) fn has_space_for(&self, bytes: u64) -> bool {
         let state = self.state.lock();
@@ -130,11 +171,11 @@ impl Files {
 
     /// Caches a block if possible, in place of the least recently used ones. Blocking.
     pub(super) fn write(&self, block: Block, content: &[u8]) {
-        let Some(file) = self.reserve((content.len() as u64).next_multiple_of(FILE_BYTES_MIN))
-        else {
+        let bytes = (content.len() as u64).next_multiple_of(FILE_BYTES_MIN);
+        let Some(file) = self.reuse(bytes).or_else(|| self.reserve(bytes)) else {
             return;
         };
-        let write = || std::fs::write(self.path(file.number), content);
+        let write = || overwrite(&self.path(file.number), content);
         // Not `create_dir_all`, which would recreate a data directory that was deleted.
         let written = write().or_else(|_| {
             let _ = self.dir.parent().map(std::fs::create_dir);
@@ -157,6 +198,20 @@ impl Files {
             // The logs need the space more.
             self.remove(|_| true);
         }
+    }
+
+    /// Takes a released file of a similar size. A concurrent reader of its block then finds a wrong
+    /// checksum, and downloads the block again.
+    fn reuse(&self, bytes: u64) -> Option<File> {
+        let file = self.state.lock().take_released()?;
+        if !(bytes..=2 * bytes).contains(&file.bytes) {
+            self.delete([file]);
+            return None;
+        }
+        Some(File {
+            is_unread: true,
+            ..file
+        })
     }
 
     fn reserve(&self, bytes: u64) -> Option<File> {
@@ -203,6 +258,18 @@ impl Files {
     }
 }
 
+/// Like [`std::fs::write`], but keeps an existing file's pages.
+fn overwrite(path: &Path, content: &[u8]) -> std::io::Result<()> {
+    let mut options = std::fs::File::options();
+    let mut file = options
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)?;
+    file.write_all(content)?;
+    file.set_len(content.len() as u64)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -231,5 +298,52 @@ mod tests {
         assert_eq!((files.bytes() / size, fill()), (4, 4));
         files.share_disk(100 * size);
         assert_eq!(fill(), 8);
+    }
+
+    #[test]
+    fn a_replay_overwrites_its_blocks_and_a_second_one_keeps_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = Files::new(dir.path().to_owned(), u64::MAX);
+        let blocks = (0..200).map(|pos| {
+            let content = vec![pos as u8; 1 + pos as usize * 7919 % 70_000];
+            let (len, crc) = (content.len() as u32, timberline_record::crc32c(&content));
+            (
+                Block {
+                    object: "a".into(),
+                    pos,
+                    len,
+                    crc,
+                },
+                content,
+            )
+        });
+        let replay = || {
+            let mut downloads = 0;
+            for (block, content) in blocks.clone() {
+                if !files.contains(&block) {
+                    downloads += 1;
+                    files.write(block.clone(), &content);
+                }
+                assert_eq!(files.read(&block).unwrap(), content);
+                files.release(block);
+            }
+            downloads
+        };
+        assert_eq!(replay(), 200);
+        let sizes = files
+            .dir
+            .read_dir()
+            .unwrap()
+            .map(|file| file.unwrap().metadata().unwrap().len());
+        let sizes: Vec<_> = sizes.collect();
+        assert_eq!(sizes.len(), RELEASED_MIN + 1);
+        assert!(sizes.iter().sum::<u64>() <= files.bytes());
+        assert_eq!([replay(), replay()], [200 - RELEASED_MIN, 0]);
+        files.remove(|_| true);
+        assert_eq!(
+            (files.bytes(), files.dir.read_dir().unwrap().count()),
+            (0, 0)
+        );
+        assert_eq!(files.state.lock().unread_bytes, 0);
     }
 }
