@@ -18,8 +18,12 @@ use crate::log_store::LogStore;
 use crate::membership::Member;
 use crate::message::{Body, Envelope, NodeId};
 
-/// Quiescence requests a leader sends before backing off.
-const QUIESCE_REQUESTS_MAX: u8 = 3;
+/// Quiescence requests a leader sends before backing off. A busy broker responds late, and would
+/// only be busier with all groups active.
+const QUIESCE_REQUESTS_MAX: u8 = 10;
+/// Leaders within a range of this many Raft IDs renew quiescence together, so that their requests
+/// are batched. Thousands at once would delay the shard's other work.
+const RENEWAL_BATCH_IDS: u64 = 1024;
 
 /// The quiescence state of a group.
 #[derive(Clone, Debug, PartialEq)]
@@ -126,10 +130,7 @@ impl<S: LogStore> Group<S> {
             Quiescence::Requested { times, agreed: yes } => {
                 let times = *times;
                 if self.others().all(|node| yes.contains(&node)) {
-                    // All leaders on a shard renew quiescence together, so their requests are
-                    // batched and wake each peer only once.
-                    let renew = timing.renew_ticks as u64;
-                    let until = (number / renew + 1) * renew;
+                    let until = self.next_renewal(number);
                     self.quiescence = Quiescence::Leader { until };
                     return Some(Tick::Quiescent { until });
                 }
@@ -137,7 +138,9 @@ impl<S: LogStore> Group<S> {
                     return Some(Tick::Idle);
                 }
                 if times >= QUIESCE_REQUESTS_MAX || !self.may_quiesce(&silent_for) {
-                    self.next_quiesce_tick = number + timing.renew_ticks as u64;
+                    if times >= QUIESCE_REQUESTS_MAX {
+                        self.next_quiesce_tick = number + timing.renew_ticks as u64;
+                    }
                     self.note_silence(silent_for);
                     return None;
                 }
@@ -156,6 +159,14 @@ impl<S: LogStore> Group<S> {
                 Some(Tick::Idle)
             }
         }
+    }
+
+    /// The first tick after `number` at which this leader renews quiescence.
+    fn next_renewal(&self, number: u64) -> u64 {
+        let timing = &self.options.timing;
+        let (renew, heartbeat) = (timing.renew_ticks as u64, timing.heartbeat_ticks as u64);
+        let phase = self.options.node / RENEWAL_BATCH_IDS % renew * heartbeat;
+        number + renew - (number + phase) % renew
     }
 
     fn is_heartbeat(&self, number: u64) -> bool {
@@ -223,7 +234,12 @@ impl<S: LogStore> Group<S> {
     fn request_quiescence(&mut self, times: u8, out: &mut Output) {
         let (group, from, term) = (self.options.tag, self.options.node, self.term());
         let commit = self.committed;
-        out.messages.extend(self.others().map(|to| Envelope {
+        let agreed = match &mut self.quiescence {
+            Quiescence::Requested { agreed, .. } => std::mem::take(agreed),
+            _ => Vec::new(),
+        };
+        let others = self.others().filter(|node| !agreed.contains(node));
+        out.messages.extend(others.map(|to| Envelope {
             group,
             from,
             to,
@@ -235,7 +251,7 @@ impl<S: LogStore> Group<S> {
         }));
         self.quiescence = Quiescence::Requested {
             times: times + 1,
-            agreed: Vec::new(),
+            agreed,
         };
     }
 
@@ -244,6 +260,9 @@ impl<S: LogStore> Group<S> {
         match &mut self.quiescence {
             Quiescence::Requested { agreed: yes, .. } if quiesced && !yes.contains(&from) => {
                 yes.push(from)
+            }
+            Quiescence::Requested { agreed, .. } if !quiesced => {
+                agreed.retain(|node| *node != from)
             }
             Quiescence::Leader { .. } if !quiesced => self.wake(),
             _ => {}

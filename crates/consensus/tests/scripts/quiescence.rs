@@ -148,3 +148,48 @@ fn leader_isolated_during_renewal_steps_down() {
     world.pass(timing.silent_ticks + timing.heartbeat_ticks + timing.election_ticks);
     assert_ne!(world.group(1).role(), Role::Leader);
 }
+
+#[test]
+fn a_late_response_to_a_renewal_does_not_wake_the_group() {
+    let mut world = quiescent_world();
+    let busy = world.groups.remove(&3).unwrap();
+    while world.seen.is_empty() {
+        world.pass(1);
+    }
+    world.pass(5 * Timing::default().heartbeat_ticks);
+    world.groups.insert(3, busy);
+    world.pass(2 * Timing::default().heartbeat_ticks);
+    assert_eq!(are_quiescent(&mut world), [true; 3]);
+    let requests = world.seen.iter().filter(|line| line.starts_with("1→2"));
+    assert_eq!(requests.count(), 1, "{:?}", world.seen);
+}
+
+#[test]
+fn a_replica_that_ignores_renewals_becomes_inactive() {
+    let mut world = quiescent_world();
+    world.groups.remove(&3);
+    world.pass(2 * Timing::default().renew_ticks);
+    let active = world.group(1).peers().into_iter().map(|peer| peer.active);
+    assert_eq!(active.collect::<Vec<_>>(), [true, true, false]);
+}
+
+#[test]
+fn only_leaders_with_close_ids_renew_together() {
+    let renewals = |leader: u64| {
+        let mut world = World::of(&[leader, leader + 1, leader + 2]);
+        world.elect(leader);
+        world.shard_heartbeats = true;
+        world.pass(20);
+        let ticks = (0..Timing::default().renew_ticks).filter(|_| {
+            world.seen.clear();
+            world.pass(1);
+            !world.seen.is_empty()
+        });
+        let ticks: Vec<_> = ticks.collect();
+        assert_eq!(ticks.len(), 1);
+        ticks[0]
+    };
+    assert_eq!(renewals(1), renewals(1_000));
+    assert_ne!(renewals(1), renewals(2_000));
+    assert_ne!(renewals(1), renewals(u64::MAX - 2));
+}
