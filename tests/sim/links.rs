@@ -516,3 +516,61 @@ fn injected_bugs_are_detected() {
         eprintln!("{injected_bug:?}: seed {seed}: {failure}");
     }
 }
+
+/// Returns a cluster with established leaders.
+fn warmed_up() -> History {
+    let mut history = History::new(0, InjectedBug::Nothing).unwrap();
+    while history.now < WARM_UP {
+        history.step().unwrap();
+        history.now += 1;
+    }
+    history
+}
+
+#[test]
+fn a_shard_with_late_ticks_sends_a_heartbeat_at_each() {
+    let broker = &mut warmed_up().brokers[LEADER];
+    let mut heartbeats = |delay| {
+        let ticks = (0..8).filter(|_| {
+            let due = broker.replicas.next_tick().unwrap();
+            broker.replicas.tick(due + delay, &mut broker.host);
+            broker.replicas.take_heartbeat()
+        });
+        ticks.count()
+    };
+    assert_eq!([heartbeats(Duration::ZERO), heartbeats(TICK)], [2, 8]);
+}
+
+#[test]
+fn a_backlog_of_small_entries_is_sent_over_several_iterations() {
+    const ENTRIES: usize = 5_000;
+    let mut history = warmed_up();
+    let (broker, replica) = (&mut history.brokers[LEADER], ReplicaId(node(0, LEADER)));
+    for _ in 0..ENTRIES {
+        let waiting = Waiting {
+            waiter: Waiter::NoClient,
+            stamp: None,
+            crc: None,
+        };
+        let (batch, options) = (history.small.clone(), WriteOptions::default());
+        assert!(
+            broker
+                .replicas
+                .write(replica, batch, options, waiting, &mut broker.host)
+                .is_ok()
+        );
+    }
+    broker.replicas.run_iteration(replica, &mut broker.host);
+    let capacity = timberline_replica::SendCapacity {
+        bytes: usize::MAX,
+        priority: 0,
+    };
+    let mut sent = 0;
+    while broker.replicas.has_backlog(1) {
+        let messages = broker.replicas.take_entries(1, capacity, &mut broker.host);
+        let entries: usize = messages.iter().map(Envelope::entry_count).sum();
+        assert!(entries < ENTRIES / 2, "{entries}");
+        sent += entries;
+    }
+    assert!(sent >= ENTRIES, "{sent}");
+}

@@ -158,4 +158,12 @@ impl Envelope {
             _ => 0,
         }
     }
+
+    /// The number of log entries in the message.
+    pub fn entry_count(&self) -> usize {
+        match &self.body {
+            Body::Append(append) => append.frames.len(),
+            _ => 0,
+        }
+    }
 }

@@ -26,6 +26,9 @@ const MESSAGE_BYTES_MAX: usize = 256 << 10;
 /// Message size in bytes when the send window is small. Frequent acknowledgments keep producers
 /// from stalling.
 const MESSAGE_BYTES_MIN: usize = 16 << 10;
+/// One iteration takes no further message for a broker after this many entries. The send window can
+/// hold so many small entries that reading them all would delay heartbeats.
+const ENTRIES_PER_ITERATION: usize = 1024;
 /// Accounted overhead per message.
 const ENVELOPE_BYTES: usize = 64;
 
@@ -48,7 +51,8 @@ type ById<T> = HashMap<ReplicaId, T, BuildHasherDefault<DefaultHasher>>;
 pub struct Replicas<O: Host> {
     settings: Settings,
     now: Now,
-    all: ById<Replica<O>>,
+    /// Boxed, so that the table fits in the processor's cache and its free slots are small.
+    all: ById<Box<Replica<O>>>,
     /// Replicas scheduled to run in this iteration of the shard loop, without duplicates.
     touched: Vec<ReplicaId>,
     outbox: Outbox,
@@ -102,30 +106,31 @@ impl<O: Host> Replicas<O> {
 
     /// Returns a replica.
     pub fn get(&self, replica: ReplicaId) -> Option<&Replica<O>> {
-        self.all.get(&replica)
+        self.all.get(&replica).map(Box::as_ref)
     }
 
     /// Returns a replica, for injecting bugs.
     #[cfg(feature = "injected-bugs")]
     pub fn get_mut(&mut self, replica: ReplicaId) -> Option<&mut Replica<O>> {
-        self.all.get_mut(&replica)
+        self.all.get_mut(&replica).map(Box::as_mut)
     }
 
     /// Returns the state of a replica's group.
     pub fn view(&self, replica: ReplicaId) -> Option<View> {
-        self.all.get(&replica).map(Replica::view)
+        self.get(replica).map(Replica::view)
     }
 
     /// The replicas that lead and have committed an entry in their term.
     pub fn leaders(&self) -> impl Iterator<Item = &Replica<O>> {
-        let all = self.all.values();
+        let all = self.all.values().map(Box::as_ref);
         all.filter(|replica| replica.group().is_caught_up())
     }
 
     /// Adds a group to this shard.
     pub fn adopt(&mut self, group: LogGroup, partition: O::Partition) {
         let replica = group.log().spec().replica;
-        self.all.insert(replica, Replica::new(group, partition));
+        self.all
+            .insert(replica, Box::new(Replica::new(group, partition)));
         self.touch(replica);
     }
 
@@ -386,10 +391,9 @@ impl<O: Host> Replicas<O> {
         for replica in self.all.values_mut() {
             replica.unreachable(broker, &self.shard_heartbeats);
         }
-        let woken = |(id, replica): (&ReplicaId, &Replica<O>)| {
-            (!replica.ticking && !replica.is_quiescent()).then_some(*id)
-        };
-        let woken: Vec<ReplicaId> = self.all.iter().filter_map(woken).collect();
+        let all = self.all.iter();
+        let woken = all.filter(|(_, replica)| !replica.ticking && !replica.is_quiescent());
+        let woken: Vec<ReplicaId> = woken.map(|(id, _)| *id).collect();
         for replica in woken {
             self.keep_ticking(replica);
         }
@@ -411,13 +415,16 @@ impl<O: Host> Replicas<O> {
 
     /// Ticks if due. Drain the inbox first, since it may hold heartbeats.
     pub fn tick(&mut self, at: Instant, host: &mut O) {
+        let is_late = self.ticks.is_late(at);
         let Some(passed) = self.ticks.take(at) else {
             return;
         };
         self.liveness.advance(passed);
         let number = self.liveness.now();
         let heartbeat_ticks = self.settings.timing.heartbeat_ticks as u64;
-        self.heartbeat_due = number.is_multiple_of(heartbeat_ticks) && !self.poisoned;
+        // If late ticks made the shard seem down, its peers would wake all quiescent groups, and
+        // make it busier still.
+        self.heartbeat_due = (is_late || number.is_multiple_of(heartbeat_ticks)) && !self.poisoned;
         self.wake_quiescent(number);
         let check_in_sync = number.is_multiple_of(IN_SYNC_TICKS);
         let is_current = host.is_current();
@@ -572,8 +579,9 @@ impl<O: Host> Replicas<O> {
             false => capacity.bytes,
         };
         let message_bytes = (capacity / 2).clamp(MESSAGE_BYTES_MIN, MESSAGE_BYTES_MAX);
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let (mut entries, mut bytes, mut count) = (Vec::new(), 0, 0);
         while bytes < capacity
+            && count < ENTRIES_PER_ITERATION
             && let Some((id, node)) = self.send_queues.next(broker)
         {
             let output = &mut self.outbox.output;
@@ -591,6 +599,7 @@ impl<O: Host> Replicas<O> {
             let size = |envelope: &Envelope| envelope.payload_bytes() + ENVELOPE_BYTES;
             let sent = next.as_ref().map(size);
             bytes += sent.unwrap_or_default();
+            count += next.as_ref().map_or(0, Envelope::entry_count);
             let costs = match self.settings.has_bug(Bug::KeepTurn) {
                 true => sent.map(|_| 0),
                 false => sent,

@@ -34,6 +34,11 @@ impl Ticks {
             .into()
     }
 
+    /// Whether the next tick is overdue by more than a quarter of its length.
+    pub(crate) fn is_late(&self, at: Instant) -> bool {
+        self.next().is_some_and(|due| at > due + TICK / 4)
+    }
+
     /// Resumes regular ticks.
     pub(crate) fn wake(&mut self, now: Instant) {
         match self.sleep {

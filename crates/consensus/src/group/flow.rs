@@ -31,6 +31,9 @@ const IN_FLIGHT_BYTES_MAX: u64 = 32 << 20;
 const COALESCE_BYTES: u64 = 64 << 10;
 /// Largest backlog, in bytes, that may use the priority connection.
 const PRIORITY_BYTES: u64 = 32 << 10;
+/// A follower with more unsent committed entries than this is catching up, and uses the
+/// bulk connection.
+const PRIORITY_COMMITTED_ENTRIES: u64 = 8;
 /// Maximum payload sent with a probe, enough for a new leader's first entry.
 const PROBE_BYTES: usize = 1 << 10;
 /// A leader stops after this many failed reads of uncommitted entries. It tries one read per
@@ -214,6 +217,10 @@ impl<S: LogStore> Group<S> {
         let last = self.log().last_index();
         if next > last {
             return Some(Vec::new());
+        }
+        // Each iteration would read the start of a long backlog, only to find that it does not fit.
+        if next + PRIORITY_COMMITTED_ENTRIES <= self.committed {
+            return None;
         }
         let available = PRIORITY_BYTES.checked_sub(in_flight)?;
         let Ok(Frames::Ready(frames)) = self.log().frames(next, last, available as usize) else {

@@ -399,3 +399,25 @@ fn continuous_small_writer_switches_to_the_priority_connection() {
     assert!(!world.group(1).should_switch_to_priority(3));
     assert!(world.group(1).priority_entries(3).is_some());
 }
+
+#[test]
+fn a_follower_that_catches_up_does_not_use_the_priority_connection() {
+    for (missed, has_priority) in [(8, true), (9, false)] {
+        let mut world = World::of(&[1, 2, 3]);
+        world.elect(1);
+        let (leader, mut out) = (world.group(1), Output::default());
+        for _ in 0..missed {
+            leader.propose(&Proposal::Command("a".into()), 0).unwrap();
+        }
+        leader.run_iteration(0, &mut out);
+        let entries = leader.priority_entries(2).unwrap();
+        world.wire.push_back(entries);
+        world.deliver();
+        world.logs[&1].sync();
+        let response = world.wire.pop_front().unwrap();
+        let leader = world.group(1);
+        leader.step(response).unwrap();
+        leader.run_iteration(0, &mut out);
+        assert_eq!(leader.priority_entries(3).is_some(), has_priority);
+    }
+}

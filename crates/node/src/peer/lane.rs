@@ -18,7 +18,7 @@ use std::time::Instant;
 
 use futures::Stream;
 use parking_lot::{Mutex, MutexGuard};
-use timberline_consensus::{Body, Envelope};
+use timberline_consensus::Envelope;
 use timberline_proto::internal as pb;
 use tokio::sync::oneshot;
 
@@ -95,10 +95,7 @@ impl Cost {
     fn of(envelope: &Envelope) -> Cost {
         Cost {
             bytes: ENVELOPE_OVERHEAD_BYTES + envelope.payload_bytes(),
-            frames: match &envelope.body {
-                Body::Append(append) => append.frames.len(),
-                _ => 0,
-            },
+            frames: envelope.entry_count(),
         }
     }
 
