@@ -149,6 +149,17 @@ def shapes(load: Load) -> Samples:
     yield "1,000 partitions", load.measure(*wide)
 
 
+def partitions(load: Load) -> Samples:
+    if not load.cluster.pids:
+        return
+    for count in (30, 10_000):
+        load.create(f"p{count}", count)
+        command = load.go("-topic", f"p{count}")
+        output(*command, "-for", f"{min(load.seconds, 2 + count // 1000)}s")
+        os.sync()
+        yield f"{count:,} partitions, 1 MB batches", load.measure(*command)
+
+
 def grpc(load: Load) -> Samples:
     if not load.cluster.grpc_address:
         return
@@ -158,4 +169,6 @@ def grpc(load: Load) -> Samples:
         yield f"gRPC {action}", {THROUGHPUT: json.loads(output(BINARY, "bench", action, *common, *options))["mb_per_second"]}
 
 
-GROUPS: dict[str, Callable[[Load], Samples]] = {group.__name__: group for group in (latency, large, small, clients, shapes, grpc)}
+GROUPS: dict[str, Callable[[Load], Samples]] = {
+    group.__name__: group for group in (latency, large, small, clients, shapes, partitions, grpc)
+}
