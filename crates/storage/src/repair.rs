@@ -110,17 +110,30 @@ pub fn check_file(log: &Arc<RaftLog>, id: FileId, each_read: impl FnMut(u64)) ->
     let Some((segment, last)) = extent(log, id) else {
         return Ok(Vec::new());
     };
+    match check_segment(log, &segment, last, each_read) {
+        // Retention or an eviction may delete the file during the scan.
+        Err(error) if error.is_not_found() && segment.is_deleted() => Ok(Vec::new()),
+        checked => checked,
+    }
+}
+
+fn check_segment(
+    log: &Arc<RaftLog>,
+    segment: &Arc<Segment>,
+    last: LogPosition,
+    each_read: impl FnMut(u64),
+) -> Result<Vec<Gap>> {
     segment.retry_opening(&log.shared);
     let gaps = match segment.is_missing() {
         true => vec![Gap {
-            file: id,
+            file: segment.id,
             pos: (FIRST_FRAME, last.pos),
             before: Predecessor::at(&segment.first),
             last: last.index,
             until: GapEnd::Entry(Predecessor::at(&last)),
             unwritten: Vec::new(),
         }],
-        false => find_gaps(log, &segment, &last, each_read)?,
+        false => find_gaps(log, segment, &last, each_read)?,
     };
     if !gaps.is_empty() && !segment.is_missing() {
         segment.drop_passed_damage(|(from, to)| {
@@ -133,8 +146,8 @@ pub fn check_file(log: &Arc<RaftLog>, id: FileId, each_read: impl FnMut(u64)) ->
     if gaps.is_empty() && (segment.kind.has_entries() || has_passed) {
         match log.shared.poisoned() {
             // A read-only broker must serve the records again, too.
-            Some(_) if has_passed => drop(scan_whole(log, &segment)?),
-            _ => restore_header_and_footer(log, &segment, &last)?,
+            Some(_) if has_passed => drop(scan_whole(log, segment)?),
+            _ => restore_header_and_footer(log, segment, &last)?,
         }
         segment.set_verified(FIRST_FRAME, last.pos);
         let was_damaged = !segment.damage().is_empty();
