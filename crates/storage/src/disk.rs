@@ -26,6 +26,7 @@ mod tests;
 use std::any::Any;
 use std::fmt::{self, Debug};
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -170,6 +171,13 @@ pub trait DiskFile: Send + Sync + Debug {
     /// any error.
     fn start_write_back(&self, from: u64, to: u64);
 
+    /// Divides `range` into parts of `step` bytes, and returns those that are known to lack a page
+    /// in the page cache.
+    fn uncached_parts(&self, range: Range<u64>, step: usize) -> Vec<Range<u64>> {
+        let _ = (range, step);
+        Vec::new()
+    }
+
     /// Hints that clean pages below `to` may be evicted from the page cache.
     fn drop_cached(&self, to: u64) {
         let _ = to;
@@ -246,7 +254,7 @@ pub trait MappedFile: Send + Sync + Debug {
 }
 
 /// The range `[from, from + len)` as indexes of a map of `map_len` bytes.
-fn map_range(map_len: u64, from: u64, len: usize) -> std::ops::Range<usize> {
+fn map_range(map_len: u64, from: u64, len: usize) -> Range<usize> {
     let end = from.checked_add(len as u64);
     assert!(
         end.is_some_and(|end| end <= map_len),

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use timberline_record::{Batch, BatchBuilder, Codec, TimestampType};
 use timberline_storage::disk::{RealDisk, is_in_memory};
 use timberline_storage::{
-    Error, FramesOutcome, Listener, LogConfig, RaftLog, ReadOutcome, ReplicaId, ReplicaSpec, Store,
-    StoreOptions,
+    Error, FRAME_HEADER_LEN, FramesOutcome, Listener, LogConfig, RaftLog, ReadOutcome, ReplicaId,
+    ReplicaSpec, Store, StoreOptions, check_file,
 };
 use uuid::Uuid;
 
@@ -93,24 +93,19 @@ fn read_to(log: &RaftLog, end: i64) -> (i64, Option<Error>) {
 
 #[test]
 fn pages_that_the_kernel_reads_ahead_are_verified_again() {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    if is_in_memory(dir.path()) {
-        return eprintln!("SKIPPED: pages of this file system cannot be evicted");
-    }
-    let store = open(dir.path());
-    let log = fill(&store, 12 * MIB);
-    let file = first_segment(dir.path());
-    file.write_all_at(b"rot", 9 * MIB + (32 << 10)).unwrap();
-    file.sync_all().unwrap();
-    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
-    // This stands for a kernel that reads far ahead.
-    let mut rest = vec![0; 7 * MIB as usize];
-    file.read_exact_at(&mut rest, 4 * MIB).unwrap();
+    with_evictable_segment(|store, log, file| {
+        file.write_all_at(b"rot", 9 * MIB + (32 << 10)).unwrap();
+        evict(file);
+        assert!(read_to(log, 1).1.is_none());
+        // This stands for a kernel that reads far ahead.
+        let mut rest = vec![0; 7 * MIB as usize];
+        file.read_exact_at(&mut rest, 4 * MIB).unwrap();
 
-    let _running = store.start(Arc::new(NoopListener)).unwrap();
-    let (offset, error) = read_to(&log, BATCHES);
-    assert!(matches!(error, Some(Error::Damaged { .. })), "{error:?}");
-    assert_eq!(offset, 9 * BATCHES_PER_MIB);
+        let _running = store.start(Arc::new(NoopListener)).unwrap();
+        let (offset, error) = read_to(log, BATCHES);
+        assert!(matches!(error, Some(Error::Damaged { .. })), "{error:?}");
+        assert_eq!(offset, 9 * BATCHES_PER_MIB);
+    });
 }
 
 #[test]
@@ -181,4 +176,90 @@ fn after_a_restart_sequential_and_live_readers_do_not_scan_the_active_segment() 
             found => assert!(found.unwrap() == offset && offset != damaged),
         }
     }
+}
+
+#[test]
+fn an_intact_frame_in_the_wrong_place_is_not_served() {
+    let len = (FRAME_HEADER_LEN + batch().bytes().len()).next_multiple_of(8);
+    let position = |offset: i64| 512 + offset as u64 * len as u64;
+    // These frames are the first of a cold read.
+    for (offset, segment_mib) in [(0, 100), (64, 100), (64, 12)] {
+        let dir = tempfile::tempdir().unwrap();
+        fill(&open(dir.path()), segment_mib * MIB);
+        let (file, mut frame) = (first_segment(dir.path()), vec![0; len]);
+        file.read_exact_at(&mut frame, position(150)).unwrap();
+        file.write_all_at(&frame, position(offset)).unwrap();
+        let store = open(dir.path());
+        let (end, error) = read_to(&store.log(ReplicaId(1)).unwrap(), BATCHES);
+        assert!(matches!(error, Some(Error::Damaged { .. })), "{error:?}");
+        assert_eq!(end, offset);
+    }
+}
+
+/// Runs `test` on a sealed segment, if its pages can be evicted.
+fn with_evictable_segment(test: impl FnOnce(&Store, &Arc<RaftLog>, &File)) {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    if is_in_memory(dir.path()) {
+        return eprintln!("SKIPPED: pages of this file system cannot be evicted");
+    }
+    let store = open(dir.path());
+    test(&store, &fill(&store, 12 * MIB), &first_segment(dir.path()));
+}
+
+fn evict(file: &File) {
+    file.sync_all().unwrap();
+    rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+}
+
+#[test]
+fn neither_a_lookup_nor_an_earlier_check_vouches_for_evicted_pages() {
+    for is_lookup in [true, false] {
+        with_evictable_segment(|_, log, file| {
+            if !is_lookup {
+                assert_eq!(
+                    check_file(log, log.segments().file_ids()[0], drop).unwrap(),
+                    []
+                );
+            }
+            file.write_all_at(b"rot", 96 << 10).unwrap();
+            evict(file);
+            if is_lookup {
+                assert_eq!(log.records().offset_for_time(0).unwrap(), Some((0, 1)));
+            }
+            assert!(matches!(
+                read_to(log, BATCHES),
+                (1, Some(Error::Damaged { .. }))
+            ));
+        });
+    }
+}
+
+#[test]
+fn a_cold_read_leaves_cached_ranges_verified() {
+    with_evictable_segment(|_, log, file| {
+        evict(file);
+        let cursor = |mib| log.records().cursor(mib * BATCHES_PER_MIB);
+        for mib in [8, 0] {
+            log.records().read_blocking(&mut cursor(mib), 1).unwrap();
+        }
+        let outcome = log.records().read(&mut cursor(10), 1).unwrap();
+        assert!(matches!(outcome, ReadOutcome::Batches(_)));
+    });
+}
+
+#[test]
+fn a_segment_that_is_deleted_while_it_is_checked_has_no_gaps() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let log = fill(&store, 12 * MIB);
+    let delete = |_| {
+        if store.log(ReplicaId(1)).is_some() {
+            store.remove_replica(ReplicaId(1)).unwrap();
+            (0..3).for_each(|_| store.close().unwrap());
+        }
+    };
+    assert_eq!(
+        check_file(&log, log.segments().file_ids()[0], delete).unwrap(),
+        []
+    );
 }

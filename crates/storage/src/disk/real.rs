@@ -6,6 +6,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, IoSlice};
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
@@ -402,6 +403,19 @@ impl DiskFile for RealFile {
 
     fn start_write_back(&self, from: u64, to: u64) {
         mapping::start_write_back(&self.file, from, to);
+    }
+
+    fn uncached_parts(&self, range: Range<u64>, step: usize) -> Vec<Range<u64>> {
+        let end = range.end;
+        let Ok(map) = self.map(end) else {
+            return Vec::new();
+        };
+        let parts = range
+            .step_by(step)
+            .map(|from| from..end.min(from + step as u64));
+        parts
+            .filter(|part| !map.is_resident(part.start, (part.end - part.start) as usize))
+            .collect()
     }
 
     fn drop_cached(&self, to: u64) {

@@ -77,6 +77,11 @@ impl PartialIndex {
         self.find(index, |frame| frame.index)
     }
 
+    /// The start of the run that contains `pos` or ends just before it.
+    pub(crate) fn by_position(&self, pos: u64) -> Option<FrameStart> {
+        self.find(pos, |frame| frame.pos)
+    }
+
     fn find<K: Ord>(&self, wanted: K, key: fn(&FrameStart) -> K) -> Option<FrameStart> {
         let after = self.runs.partition_point(|run| key(&run.first) <= wanted);
         let run = self.runs[..after].last()?;

@@ -327,12 +327,22 @@ impl Segment {
 
     /// Scans the file up to `end`, rejecting frames from its previous use.
     pub(crate) fn scan<'a>(
-        &self,
+        &'a self,
         file: &'a dyn DiskFile,
         end: u64,
         from_device: bool,
     ) -> FrameScan<'a> {
-        FrameScan::new(file, self.name(), end, from_device).after(self.first.index)
+        let frame_before = |pos| match self.index.lock().as_ref() {
+            Some(index) => index.by_position(pos).map(|entry| entry.pos),
+            None => self
+                .partial_index
+                .lock()
+                .by_position(pos)
+                .map(|frame| frame.pos),
+        };
+        FrameScan::new(file, self.name(), end, from_device)
+            .after(self.first.index)
+            .before_reads(self.verified.track_reads(file, self.end(), frame_before))
     }
 
     pub(crate) fn is_dirty(&self) -> bool {

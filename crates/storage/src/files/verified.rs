@@ -1,7 +1,7 @@
 //! What cold reads have verified in a segment, and which of them are running.
 //!
 //! A read from the disk makes the kernel read further pages. They then look as if they had never
-//! left the page cache, so the range after such a read is *unchecked* until it is verified too.
+//! left the page cache, so whatever a read may bring back is *unchecked* until it is verified too.
 //!
 //! **Invariant.** An unchecked range starts at a frame.
 
@@ -10,12 +10,15 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
+use crate::disk::DiskFile;
 use crate::format::ranges::Ranges;
 
 /// How long a cold read shows that the disk responds.
 const JUST_VERIFIED_FOR: Duration = Duration::from_secs(1);
 /// How far the kernel is assumed to read ahead at most, in bytes.
 const UNCHECKED_BYTES: u64 = 32 << 20;
+/// The unit in which ranges become unchecked, in bytes.
+const UNCHECKED_STEP: usize = 256 << 10;
 
 #[derive(Debug, Default)]
 pub(crate) struct Verified {
@@ -27,9 +30,9 @@ pub(crate) struct Verified {
 struct State {
     ranges: Ranges,
     unchecked: Ranges,
-    /// The range that was verified last, and when.
+    /// The range of the last cold read, and when.
     last: Option<(Range<u64>, Instant)>,
-    /// The number of ranges verified so far.
+    /// The number of cold reads so far.
     count: u64,
     /// The start positions of the running cold reads.
     running: Vec<u64>,
@@ -56,14 +59,43 @@ impl Verified {
         let mut state = self.state.lock();
         state.ranges.add(from, to);
         state.unchecked.remove(from, to);
+    }
+
+    /// Like [`Verified::add`], for the range that a reader is about to access.
+    pub(crate) fn add_cold_read(&self, from: u64, to: u64) {
+        self.add(from, to);
+        let mut state = self.state.lock();
         state.last = Some((from..to, Instant::now()));
         state.count += 1;
     }
 
-    /// Marks the range after a cold read as unchecked. `end` is the segment's end.
-    pub(crate) fn unchecked_from(&self, pos: u64, end: u64) {
-        let to = end.min(pos + UNCHECKED_BYTES);
-        self.state.lock().unchecked.add(pos, to);
+    /// Returns the function to call before each read of a scan that starts at a frame. It marks
+    /// the evicted pages that the read may bring back as unchecked. `end` is the segment's end, and
+    /// `frame_before` finds a frame at or before a position.
+    pub(crate) fn track_reads(
+        &self,
+        file: &dyn DiskFile,
+        end: u64,
+        frame_before: impl Fn(u64) -> Option<u64>,
+    ) -> impl FnMut(Range<u64>) {
+        let mut examined: Option<Range<u64>> = None;
+        move |read| {
+            examined.take_if(|examined| read.start < examined.start);
+            let examined = examined.get_or_insert(read.start..read.start);
+            let from = self
+                .state
+                .lock()
+                .unchecked
+                .end_at(examined.end.max(read.start));
+            examined.end = end.min(read.end + UNCHECKED_BYTES);
+            if from >= examined.end {
+                return;
+            }
+            for part in file.uncached_parts(from..examined.end, UNCHECKED_STEP) {
+                let frame = frame_before(part.start).unwrap_or(0).max(examined.start);
+                self.state.lock().unchecked.add(frame, part.end);
+            }
+        }
     }
 
     /// The end of the verified range that holds `pos`, or `pos` itself.

@@ -122,6 +122,12 @@ impl SparseIndex {
         after.checked_sub(1).map(|i| self.entries[i])
     }
 
+    /// The last indexed frame that starts at or before `pos`.
+    pub(crate) fn by_position(&self, pos: u64) -> Option<IndexEntry> {
+        let after = self.entries.partition_point(|e| e.pos <= pos);
+        after.checked_sub(1).map(|i| self.entries[i])
+    }
+
     /// The last indexed frame that is preceded only by records older than `timestamp`.
     pub(crate) fn by_time(&self, timestamp: i64) -> Option<IndexEntry> {
         let after = self

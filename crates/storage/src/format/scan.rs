@@ -3,6 +3,8 @@
 //! Used for unverified data in recovery, cold reads, replay and verification. Also finds the next
 //! intact frame after damage.
 
+use std::ops::Range;
+
 use crate::disk::{DiskFile, SECTOR};
 use crate::error::{Error, FrameFault, Result, is_unreadable};
 use crate::format::frame::{FRAME_HEADER_LEN, FrameHeader};
@@ -27,6 +29,7 @@ pub(crate) struct FrameScan<'a> {
     buf_at: u64,
     /// Reading ahead has failed below this position. A drive may need seconds for each failure.
     exact_below: u64,
+    before_read: Option<Box<dyn FnMut(Range<u64>) + 'a>>,
 }
 
 impl<'a> FrameScan<'a> {
@@ -41,6 +44,7 @@ impl<'a> FrameScan<'a> {
             buf: Vec::new(),
             buf_at: 0,
             exact_below: 0,
+            before_read: None,
         }
     }
 
@@ -48,6 +52,14 @@ impl<'a> FrameScan<'a> {
     pub(crate) fn after(self, index: u64) -> Self {
         FrameScan {
             first_index: Some(index),
+            ..self
+        }
+    }
+
+    /// Calls `hook` before each range is read through the page cache.
+    pub(crate) fn before_reads(self, hook: impl FnMut(Range<u64>) + 'a) -> Self {
+        FrameScan {
+            before_read: Some(Box::new(hook)),
             ..self
         }
     }
@@ -175,6 +187,9 @@ impl<'a> FrameScan<'a> {
         let read = if self.from_device {
             self.file.read_device_at(pos, &mut self.buf)
         } else {
+            if let Some(hook) = &mut self.before_read {
+                hook(pos..pos + len as u64);
+            }
             self.file.read_at(pos, &mut self.buf)
         };
         match read {

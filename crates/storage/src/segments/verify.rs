@@ -8,7 +8,6 @@ use crate::files::segment::{DamagedRange, Segment, WINDOW_BYTES_MAX};
 use crate::format::effects::Payload;
 use crate::format::file_header::FIRST_FRAME;
 use crate::format::footer::Footer;
-use crate::format::frame::FrameHeader;
 use crate::format::index::{IndexEntry, PayloadSummary, SparseIndex};
 use crate::format::scan::FrameScan;
 use crate::segments::SegmentList;
@@ -98,44 +97,42 @@ impl SegmentList {
         // Read the end once, because the writer may append concurrently.
         let end = segment.end();
         let mut scan = segment.scan(&*handle.file, end, false);
-        // Bytes that need no first verification have left the page cache.
-        let was_evicted = segment.trusted_until(pos) > pos;
-        let mut at = pos;
-        let mut last: Option<FrameHeader> = None;
-        while at < end && at - pos < WINDOW_BYTES_MAX {
-            let fault = match scan.frame(at)? {
-                Ok((header, _)) => {
-                    let follows = match &last {
-                        Some(last) => {
-                            header.check_follows(last.index, last.next_offset(), last.chain)
-                        }
-                        None => Ok(()),
-                    };
-                    match follows {
-                        Ok(()) => {
-                            segment.index_verified(&header, at);
-                            at += header.frame_len();
-                            last = Some(header);
-                            continue;
-                        }
-                        Err(fault) => fault,
-                    }
+        let (first, mut at) = (&segment.first, pos);
+        let mut last =
+            (pos == FIRST_FRAME).then_some((first.index, first.next_offset, first.chain));
+        while at < end {
+            // The next cold read will not know its first frame's predecessor, so check that here.
+            let is_complete = at - pos >= WINDOW_BYTES_MAX;
+            let read = match is_complete {
+                true => scan.header(at)?,
+                false => scan.frame(at)?.map(|(header, _)| header),
+            };
+            let checked = read.and_then(|header| match last {
+                Some((index, offset, chain)) => {
+                    header.check_follows(index, offset, chain).map(|()| header)
+                }
+                None => Ok(header),
+            });
+            let fault = match checked {
+                Ok(_) if is_complete => break,
+                Ok(header) => {
+                    segment.index_verified(&header, at);
+                    at += header.frame_len();
+                    last = Some((header.index, header.next_offset(), header.chain));
+                    continue;
                 }
                 Err(fault) => fault,
             };
-            let Some(last) = last else {
-                // The fault may be in the index alone. A full scan rebuilds the index and records
-                // any damage.
+            // The fault may be in the index alone, or the frames before a break in the hash chain
+            // may be the wrong ones. A full scan rebuilds the index and records any damage.
+            let is_new_break = fault == FrameFault::Chain && segment.damage_at(at).is_none();
+            let Some((index, from, _)) = last.filter(|_| at > pos && !is_new_break) else {
                 return self.rebuild_index(segment).map(|_| ());
             };
-            let (from, index) = (last.next_offset(), last.index);
             segment.add_damage(self.damage_from(segment, &mut scan, at, from, index, fault)?);
             break;
         }
-        if was_evicted {
-            segment.verified.unchecked_from(at, end);
-        }
-        segment.set_verified(pos, at);
+        segment.verified.add_cold_read(pos, at);
         Ok(())
     }
 
