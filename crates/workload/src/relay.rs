@@ -145,7 +145,7 @@ impl Relay {
             return;
         };
         let from = match near.local_addr() {
-            Ok(relay) => self.owner(from, relay).await,
+            Ok(relay) => self.owner(&near, from, relay).await,
             Err(_) => return,
         };
         let _ = near.set_nodelay(true);
@@ -163,11 +163,15 @@ impl Relay {
         let _ = tokio::try_join!(outbound, back);
     }
 
-    /// The ID of the broker that connected `from` an address, or 0 for a client in this process.
-    async fn owner(&self, from: SocketAddr, relay: SocketAddr) -> i32 {
+    /// The ID of the broker that connected `from` an address, or 0 for a client in this process or
+    /// a connection that is already closed.
+    async fn owner(&self, near: &TcpStream, from: SocketAddr, relay: SocketAddr) -> i32 {
         for _ in 0..LOOKUPS_MAX {
             // The table can omit a socket if it changes while it is read.
-            let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
+            // Reading it can take many milliseconds, which must not delay the other connections.
+            let read =
+                tokio::task::spawn_blocking(|| std::fs::read_to_string("/proc/net/tcp").ok());
+            let table = read.await.ok().flatten().unwrap_or_default();
             if let Some(socket) = socket_between(&table, from, relay) {
                 let processes = self
                     .processes
@@ -178,9 +182,12 @@ impl Relay {
                 if let Some((broker, _)) = known.find(|(_, pid)| has_socket(*pid, socket)) {
                     return broker;
                 }
-                if has_socket(std::process::id(), socket) {
+                // A closed socket has no inode.
+                if socket == "0" || has_socket(std::process::id(), socket) {
                     return 0;
                 }
+            } else if near.peer_addr().is_err() {
+                return 0;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
