@@ -519,9 +519,9 @@ fn injected_bugs_are_detected() {
 
 /// Returns a cluster with established leaders.
 fn warmed_up() -> History {
-    let mut history = History::new(0, InjectedBug::Nothing).unwrap();
+    let mut history = History::new(0, InjectedBug::Nothing).expect("the cluster starts");
     while history.now < WARM_UP {
-        history.step().unwrap();
+        history.step().expect("no fault is injected");
         history.now += 1;
     }
     history
