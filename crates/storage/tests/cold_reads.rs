@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use timberline_record::{Batch, BatchBuilder, Codec, TimestampType};
 use timberline_storage::disk::{RealDisk, is_in_memory};
 use timberline_storage::{
-    Error, FRAME_HEADER_LEN, FramesOutcome, Listener, LogConfig, RaftLog, ReadOutcome, ReplicaId,
-    ReplicaSpec, Store, StoreOptions, check_file,
+    EntryKind, Error, FRAME_HEADER_LEN, FramesOutcome, Listener, LogConfig, RaftLog, ReadOutcome,
+    ReplicaId, ReplicaSpec, Snapshot, Store, StoreOptions, check_file,
 };
 use uuid::Uuid;
 
@@ -178,17 +178,30 @@ fn after_a_restart_sequential_and_live_readers_do_not_scan_the_active_segment() 
     }
 }
 
-#[test]
-fn an_intact_frame_in_the_wrong_place_is_not_served() {
+/// Overwrites the frame at `offset` with a later one.
+fn misplace_frame(file: &File, offset: i64) {
     let len = (FRAME_HEADER_LEN + batch().bytes().len()).next_multiple_of(8);
     let position = |offset: i64| 512 + offset as u64 * len as u64;
+    let mut frame = vec![0; len];
+    file.read_exact_at(&mut frame, position(150)).unwrap();
+    file.write_all_at(&frame, position(offset)).unwrap();
+}
+
+#[test]
+fn a_lookup_by_time_does_not_follow_a_frame_in_the_wrong_place() {
+    with_evictable_segment(|_, log, file| {
+        misplace_frame(file, 0);
+        assert_eq!(log.records().offset_for_time(1).unwrap(), Some((0, 1)));
+    });
+}
+
+#[test]
+fn an_intact_frame_in_the_wrong_place_is_not_served() {
     // These frames are the first of a cold read.
     for (offset, segment_mib) in [(0, 100), (64, 100), (64, 12)] {
         let dir = tempfile::tempdir().unwrap();
         fill(&open(dir.path()), segment_mib * MIB);
-        let (file, mut frame) = (first_segment(dir.path()), vec![0; len]);
-        file.read_exact_at(&mut frame, position(150)).unwrap();
-        file.write_all_at(&frame, position(offset)).unwrap();
+        misplace_frame(&first_segment(dir.path()), offset);
         let store = open(dir.path());
         let (end, error) = read_to(&store.log(ReplicaId(1)).unwrap(), BATCHES);
         assert!(matches!(error, Some(Error::Damaged { .. })), "{error:?}");
@@ -262,4 +275,26 @@ fn a_segment_that_is_deleted_while_it_is_checked_has_no_gaps() {
         check_file(&log, log.segments().file_ids()[0], delete).unwrap(),
         []
     );
+}
+
+#[test]
+fn sending_a_snapshot_finds_damage_in_evicted_pages() {
+    with_evictable_segment(|store, log, file| {
+        log.append(1, EntryKind::Config, "members".into(), 1)
+            .unwrap();
+        store.close().unwrap();
+        log.commit_to(log.last_index());
+        log.set_boundary_at_commit();
+        let snapshot = Snapshot::take(log, log.last_index()).unwrap().unwrap();
+        file.write_all_at(b"rot", 9 * MIB + (32 << 10)).unwrap();
+        evict(file);
+        for mib in 0..10 {
+            snapshot.read(0, 512 + mib * MIB, MIB as usize).unwrap();
+        }
+        let damaged = 9 * BATCHES_PER_MIB;
+        assert_eq!(
+            log.segments().quarantined().pop(),
+            Some(damaged..damaged + 1)
+        );
+    });
 }

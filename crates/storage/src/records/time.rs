@@ -9,6 +9,7 @@ use timberline_record::{Batch, BatchHeader, Limits};
 use crate::error::{Error, FrameFault, Result};
 use crate::files::segment::{DamagedRange, Segment};
 use crate::format::effects::Payload;
+use crate::format::file_header::FIRST_FRAME;
 use crate::format::frame::FrameHeader;
 use crate::format::index::{PayloadSummary, SparseIndex};
 use crate::records::Records;
@@ -169,13 +170,21 @@ impl Records {
         let handle = segment.read_handle(&self.segments.shared)?;
         let end = segment.end();
         let mut scan = segment.scan(&*handle.file, end, false);
-        let mut pos = from;
+        let (first, mut pos) = (&segment.first, from);
+        let mut last =
+            (pos == FIRST_FRAME).then_some((first.index, first.next_offset, first.chain));
         while pos < end {
-            let (header, payload) = match scan.frame(pos)? {
+            let checked = scan.frame(pos)?.and_then(|frame| match last {
+                Some((index, offset, chain)) => {
+                    frame.0.check_follows(index, offset, chain).map(|()| frame)
+                }
+                None => Ok(frame),
+            });
+            let (header, payload) = match checked {
                 Ok(frame) => frame,
                 Err(fault) => match segment.damage_at(pos).filter(|d| d.pos.1 > pos) {
                     Some(damage) => {
-                        pos = damage.pos.1;
+                        (pos, last) = (damage.pos.1, None);
                         continue;
                     }
                     None => {
@@ -205,6 +214,7 @@ impl Records {
             {
                 return Ok(Some(found));
             }
+            last = Some((header.index, header.next_offset(), header.chain));
             pos += header.frame_len();
         }
         Ok(None)

@@ -1,6 +1,7 @@
 //! Verifies frames and loads or rebuilds indexes, with blocking file reads. An unreadable sector
 //! would kill the process if it were first accessed through the memory map.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::error::{Error, FrameFault, Result};
@@ -89,6 +90,24 @@ impl SegmentList {
         if !self.shared.read_ahead.offer(read) {
             segment.verified.end_request(next);
         }
+    }
+
+    /// Prepares for reading a range without a scan. If it has left the page cache, verifies it and
+    /// records any damage.
+    pub(crate) fn verify_evicted(&self, segment: &Arc<Segment>, range: Range<u64>) -> Result<()> {
+        let (from, to) = (range.start, range.end.min(segment.end()));
+        let file = &segment.read_handle(&self.shared)?.file;
+        let is_cached = || {
+            file.uncached_parts(from..to, (to - from) as usize)
+                .is_empty()
+        };
+        if from >= to || segment.verified.next_unchecked(from) >= to && is_cached() {
+            return Ok(());
+        }
+        let index = segment
+            .index()
+            .map_or_else(|| self.load_index(segment), Ok)?;
+        self.verify(segment, self.confirmed(segment, index.by_position(from))?)
     }
 
     /// Verifies the segment's frames, starting at `pos`.

@@ -1,9 +1,9 @@
 //! Selects, pins and reads snapshots for sending.
 //!
 //! Raft requests a boundary, the end of a sealed segment, which is known in memory. The sender then
-//! takes a [`Snapshot`], which pins its segments until dropped. Data is read with file I/O and is
-//! not verified here, because the receiver verifies every frame. Segments with known damage are not
-//! offered. If the receiver rejects a segment, the sender checks it with [`Snapshot::verify`].
+//! takes a [`Snapshot`], which pins its segments until dropped. Data is read with file I/O, and the
+//! receiver verifies every frame. The sender also verifies what comes from its disk, so that damage
+//! is repaired. Segments with known damage are not offered.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -172,6 +172,9 @@ impl Snapshot {
         let read = file
             .read_handle(&self.log.shared)
             .and_then(|handle| {
+                self.log
+                    .segments()
+                    .verify_evicted(file, pos..pos + in_file as u64)?;
                 let context = Error::io(format!("reading {}", file.name()));
                 handle.file.read_at(pos, &mut bytes).map_err(context)
             })
