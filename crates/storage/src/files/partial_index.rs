@@ -2,7 +2,9 @@
 //!
 //! An unsealed segment has no stored index, so after a restart building one reads the whole file.
 //! Readers at the end of the log and sequential readers need only the frames that this process has
-//! appended or verified.
+//! appended or verified. This index has no timestamps or aborted transactions, and is never stored.
+//!
+//! **Invariant.** Each run starts at a frame and has no gaps.
 
 use crate::format::frame::FrameHeader;
 use crate::format::index::{INDEX_INTERVAL_BYTES, IndexEntry};
