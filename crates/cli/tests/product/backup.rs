@@ -82,10 +82,9 @@ fn a_deleted_topic_is_restored_and_damage_is_found() {
     broker
         .run(&restore)
         .fails(1, &["before its deletion", time]);
-    assert_eq!(
-        broker.run(&[&restore[..], &["--at", time]].concat()).code,
-        0
-    );
+    // The end of a restore takes a point, which must not follow the damage below.
+    let restored = broker.run(&[&restore[..], &["--at", time, "--wait"]].concat());
+    assert_eq!(restored.code, 0, "{restored:?}");
     assert_eq!(broker.run(&["consume", "u", "-e"]).ok().out, "one\ntwo\n");
 
     let url = broker.run(&["backup", "list", "-o", "json"]).ok().json()["url"].clone();
