@@ -76,6 +76,9 @@ impl<S: LogStore> Group<S> {
             Body::PreVote(candidacy) => self.is_ahead_of(from, candidacy),
             _ => false,
         };
+        // After a transfer has timed out, the leader appends again, so its target may lose.
+        let is_late_transfer = matches!(&body, Body::Vote(candidacy)
+            if candidacy.transfer && self.is_leader() && self.is_ahead_of(from, candidacy));
         let mut message = Message::default();
         message.from = from;
         message.to = to;
@@ -113,6 +116,8 @@ impl<S: LogStore> Group<S> {
         self.wake_if_leadership_changed(of);
         if is_lagging {
             self.campaign_instead();
+        } else if is_late_transfer && !self.is_leader() {
+            self.campaign();
         }
         Ok(())
     }

@@ -252,6 +252,29 @@ fn transfer_to_a_dead_replica_is_aborted() {
 }
 
 #[test]
+fn a_transfer_target_that_campaigns_too_late_costs_no_election_timeout() {
+    let mut world = World::of(&[1, 2, 3]);
+    world.elect(1);
+    world.group(1).transfer(2);
+    world.run_iteration(1);
+    let delayed = std::mem::take(&mut world.wire);
+    world.isolated.insert(2);
+    world.pass(6);
+    world.propose(1, "a").unwrap();
+    world.settle();
+    let term = world.group(1).term();
+
+    world.isolated.clear();
+    world.wire.extend(delayed);
+    world.settle();
+    assert!(world.group(1).term() > term);
+    assert_eq!(world.leader(), Some(1));
+    world.propose(1, "b").unwrap();
+    world.settle();
+    assert_eq!(world.committed(1), ["a", "b"]);
+}
+
+#[test]
 fn withheld_replica_votes_but_does_not_campaign() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
