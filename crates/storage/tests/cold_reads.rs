@@ -298,3 +298,27 @@ fn sending_a_snapshot_finds_damage_in_evicted_pages() {
         );
     });
 }
+
+#[test]
+fn the_check_after_a_restart_does_not_make_a_reader_verify_a_range_again() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    {
+        let store = open(dir.path());
+        let log = fill(&store, 100 * MIB);
+        for _ in 0..4 * BATCHES {
+            log.append_batch(1, &batch(), 1).unwrap();
+        }
+        store.close().unwrap();
+        log.commit_to(log.last_index());
+        store.checkpoint_now(true).unwrap();
+    }
+    let store = open(dir.path());
+    let log = store.log(ReplicaId(1)).unwrap();
+    evict(&first_segment(dir.path()));
+    assert!(read_to(&log, 1).1.is_none());
+    let read_again = |_| {
+        let outcome = log.records().read(&mut log.records().cursor(0), 1).unwrap();
+        assert!(matches!(outcome, ReadOutcome::Batches(_)));
+    };
+    check_file(&log, log.segments().file_ids()[0], read_again).unwrap();
+}

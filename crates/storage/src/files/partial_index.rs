@@ -79,9 +79,15 @@ impl PartialIndex {
         self.find(index, |frame| frame.index)
     }
 
-    /// The start of the run that contains `pos` or ends just before it.
+    /// The last known frame at or before `pos`, however far away it is.
     pub(crate) fn by_position(&self, pos: u64) -> Option<FrameStart> {
-        self.find(pos, |frame| frame.pos)
+        let after = self.runs.partition_point(|run| run.first.pos <= pos);
+        let run = self.runs[..after].last()?;
+        Some(if run.next.pos <= pos {
+            run.next
+        } else {
+            run.first
+        })
     }
 
     fn find<K: Ord>(&self, wanted: K, key: fn(&FrameStart) -> K) -> Option<FrameStart> {
