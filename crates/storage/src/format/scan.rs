@@ -15,6 +15,11 @@ const READ_AHEAD: usize = 1 << 20;
 /// the allocator retains their buffer memory.
 const SMALL_READ_AHEAD: usize = 64 << 10;
 const SMALL_FILE_BYTES: u64 = 4 << 20;
+/// Frames of this size are read one at a time, because the part of a frame at the end of the buffer
+/// must be read again.
+const LARGE_FRAME_BYTES: usize = 128 << 10;
+/// Covers a frame's padding and the next header.
+const NEXT_HEADER_BYTES: usize = 8 + FRAME_HEADER_LEN;
 
 /// Reads frames of one file.
 pub(crate) struct FrameScan<'a> {
@@ -29,6 +34,8 @@ pub(crate) struct FrameScan<'a> {
     buf_at: u64,
     /// Reading ahead has failed below this position. A drive may need seconds for each failure.
     exact_below: u64,
+    /// The position at which the caller expects to stop.
+    ahead_until: u64,
     before_read: Option<Box<dyn FnMut(Range<u64>) + 'a>>,
 }
 
@@ -44,6 +51,7 @@ impl<'a> FrameScan<'a> {
             buf: Vec::new(),
             buf_at: 0,
             exact_below: 0,
+            ahead_until: end,
             before_read: None,
         }
     }
@@ -52,6 +60,14 @@ impl<'a> FrameScan<'a> {
     pub(crate) fn after(self, index: u64) -> Self {
         FrameScan {
             first_index: Some(index),
+            ..self
+        }
+    }
+
+    /// Reads no more than the requested frames and the next header beyond `pos`.
+    pub(crate) fn ahead_until(self, pos: u64) -> Self {
+        FrameScan {
+            ahead_until: pos,
             ..self
         }
     }
@@ -163,12 +179,7 @@ impl<'a> FrameScan<'a> {
     ) -> Result<Result<&[u8], FrameFault>> {
         let have = self.buf_at..self.buf_at + self.buf.len() as u64;
         if !(have.contains(&pos) && pos + len as u64 <= have.end) {
-            let ahead = match self.end <= SMALL_FILE_BYTES {
-                _ if pos < self.exact_below => len,
-                true => SMALL_READ_AHEAD,
-                false => READ_AHEAD,
-            };
-            let ahead = (self.end - pos).min(ahead.max(len) as u64) as usize;
+            let ahead = self.read_size(pos, len);
             if !self.fill(pos, ahead)? {
                 self.exact_below = self.exact_below.max(pos + ahead as u64);
                 if ahead == len || !self.fill(pos, len)? {
@@ -179,6 +190,18 @@ impl<'a> FrameScan<'a> {
         }
         let from = (pos - self.buf_at) as usize;
         Ok(self.buf.get(from..from + len).ok_or(if_short))
+    }
+
+    /// The number of bytes to read when `len` bytes at `pos` are needed.
+    fn read_size(&self, pos: u64, len: usize) -> usize {
+        let ahead = match self.end <= SMALL_FILE_BYTES {
+            _ if pos < self.exact_below => return len,
+            _ if len >= LARGE_FRAME_BYTES && !self.from_device => 0,
+            true => SMALL_READ_AHEAD,
+            false => READ_AHEAD,
+        };
+        let ahead = self.ahead_until.saturating_sub(pos).min(ahead as u64);
+        (self.end - pos).min(ahead.max((len + NEXT_HEADER_BYTES) as u64)) as usize
     }
 
     fn fill(&mut self, pos: u64, len: usize) -> Result<bool> {

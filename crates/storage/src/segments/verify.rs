@@ -115,7 +115,8 @@ impl SegmentList {
         let handle = segment.read_handle(&self.shared)?;
         // Read the end once, because the writer may append concurrently.
         let end = segment.end();
-        let mut scan = segment.scan(&*handle.file, end, false);
+        let scan = segment.scan(&*handle.file, end, false);
+        let mut window = scan.ahead_until(pos + WINDOW_BYTES_MAX);
         let (first, mut at) = (&segment.first, pos);
         let mut last =
             (pos == FIRST_FRAME).then_some((first.index, first.next_offset, first.chain));
@@ -123,8 +124,8 @@ impl SegmentList {
             // The next cold read will not know its first frame's predecessor, so check that here.
             let is_complete = at - pos >= WINDOW_BYTES_MAX;
             let read = match is_complete {
-                true => scan.header(at)?,
-                false => scan.frame(at)?.map(|(header, _)| header),
+                true => window.header(at)?,
+                false => window.frame(at)?.map(|(header, _)| header),
             };
             let checked = read.and_then(|header| match last {
                 Some((index, offset, chain)) => {
@@ -148,6 +149,7 @@ impl SegmentList {
             let Some((index, from, _)) = last.filter(|_| at > pos && !is_new_break) else {
                 return self.rebuild_index(segment).map(|_| ());
             };
+            let mut scan = window.ahead_until(end);
             segment.add_damage(self.damage_from(segment, &mut scan, at, from, index, fault)?);
             break;
         }
