@@ -322,3 +322,20 @@ fn the_check_after_a_restart_does_not_make_a_reader_verify_a_range_again() {
     };
     check_file(&log, log.segments().file_ids()[0], read_again).unwrap();
 }
+
+#[test]
+fn pages_that_are_evicted_right_after_a_cold_read_are_verified_again() {
+    with_evictable_segment(|_, log, file| {
+        evict(file);
+        match log.records().read(&mut log.records().cursor(0), 1).unwrap() {
+            ReadOutcome::Cold(cold) => cold.run().unwrap(),
+            ReadOutcome::Batches(_) => panic!("evicted pages were served"),
+        }
+        file.write_all_at(b"rot", 96 << 10).unwrap();
+        evict(file);
+        assert!(matches!(
+            read_to(log, BATCHES),
+            (1, Some(Error::Damaged { .. }))
+        ));
+    });
+}

@@ -528,7 +528,7 @@ impl Segment {
             return Ok(map.bytes(from, len));
         }
         // Do not wait for the disk here, unless a cold read did not bring the pages into memory.
-        if !self.verified.was_just_verified(from) {
+        if !self.verified.stays_uncached(from) {
             return Ok(Bytes::new());
         }
         match map.load(from, len) {

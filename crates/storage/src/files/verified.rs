@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 use crate::disk::DiskFile;
 use crate::format::ranges::Ranges;
 
-/// How long a cold read shows that the disk responds.
+/// How long a cold read whose pages the kernel did not keep shows that they can be read.
 const JUST_VERIFIED_FOR: Duration = Duration::from_secs(1);
 /// How far the kernel is assumed to read ahead at most, in bytes.
 const UNCHECKED_BYTES: u64 = 32 << 20;
@@ -30,8 +30,10 @@ pub(crate) struct Verified {
 struct State {
     ranges: Ranges,
     unchecked: Ranges,
-    /// The range of the last cold read, and when.
-    last: Option<(Range<u64>, Instant)>,
+    /// The range of the last cold read.
+    last: Range<u64>,
+    /// When that read ended, if its pages were not all in the page cache even then.
+    uncached_at: Option<Instant>,
     /// The number of cold reads so far.
     count: u64,
     /// The start positions of the running cold reads.
@@ -62,10 +64,10 @@ impl Verified {
     }
 
     /// Like [`Verified::add`], for the range that a reader is about to access.
-    pub(crate) fn add_cold_read(&self, from: u64, to: u64) {
+    pub(crate) fn add_cold_read(&self, from: u64, to: u64, is_cached: bool) {
         self.add(from, to);
         let mut state = self.state.lock();
-        state.last = Some((from..to, Instant::now()));
+        (state.last, state.uncached_at) = (from..to, (!is_cached).then(Instant::now));
         state.count += 1;
     }
 
@@ -109,9 +111,12 @@ impl Verified {
         state.unchecked.next_from(pos).unwrap_or(u64::MAX)
     }
 
-    pub(crate) fn was_just_verified(&self, pos: u64) -> bool {
-        let last = self.state.lock().last.clone();
-        last.is_some_and(|(range, at)| range.contains(&pos) && at.elapsed() < JUST_VERIFIED_FOR)
+    /// Whether a cold read has just verified `pos` without bringing its range into memory, so that
+    /// repeating it would not help.
+    pub(crate) fn stays_uncached(&self, pos: u64) -> bool {
+        let state = self.state.lock();
+        let is_recent = |at: Instant| at.elapsed() < JUST_VERIFIED_FOR;
+        state.last.contains(&pos) && state.uncached_at.is_some_and(is_recent)
     }
 
     /// A value for [`Verified::claim`].
@@ -126,8 +131,7 @@ impl Verified {
         while state.running.contains(&pos) {
             self.ended.wait(&mut state);
         }
-        let is_last = (state.last.as_ref()).is_some_and(|(range, _)| range.contains(&pos));
-        if is_last && state.count != count {
+        if state.last.contains(&pos) && state.count != count {
             return None;
         }
         state.running.push(pos);

@@ -4,6 +4,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::disk::DiskFile;
 use crate::error::{Error, FrameFault, Result};
 use crate::files::segment::{DamagedRange, Segment, WINDOW_BYTES_MAX};
 use crate::format::effects::Payload;
@@ -97,11 +98,8 @@ impl SegmentList {
     pub(crate) fn verify_evicted(&self, segment: &Arc<Segment>, range: Range<u64>) -> Result<()> {
         let (from, to) = (range.start, range.end.min(segment.end()));
         let file = &segment.read_handle(&self.shared)?.file;
-        let is_cached = || {
-            file.uncached_parts(from..to, (to - from) as usize)
-                .is_empty()
-        };
-        if from >= to || segment.verified.next_unchecked(from) >= to && is_cached() {
+        if from >= to || segment.verified.next_unchecked(from) >= to && is_cached(&**file, from..to)
+        {
             return Ok(());
         }
         let index = segment
@@ -153,7 +151,7 @@ impl SegmentList {
             segment.add_damage(self.damage_from(segment, &mut scan, at, from, index, fault)?);
             break;
         }
-        segment.verified.add_cold_read(pos, at);
+        (segment.verified).add_cold_read(pos, at, is_cached(&*handle.file, pos..at));
         Ok(())
     }
 
@@ -298,6 +296,11 @@ impl SegmentList {
             .is_ok_and(|h| entry.confirmed_by(&h));
         Ok(if confirmed { entry.pos } else { FIRST_FRAME })
     }
+}
+
+fn is_cached(file: &dyn DiskFile, range: Range<u64>) -> bool {
+    let len = range.end.saturating_sub(range.start) as usize;
+    len == 0 || file.uncached_parts(range, len).is_empty()
 }
 
 /// The error for previously verified bytes that are now corrupt.
