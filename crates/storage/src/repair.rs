@@ -19,40 +19,9 @@ use crate::format::file_header::{FIRST_FRAME, FileHeader, HeaderFault};
 use crate::format::footer::Footer;
 use crate::format::frame::{EntryKind, FrameHeader};
 use crate::format::index::SparseIndex;
-use crate::format::position::LogPosition;
+use crate::format::position::{LogPosition, Predecessor};
 use crate::ids::FileId;
 use crate::raft::RaftLog;
-
-/// The state that the next entry must continue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Predecessor {
-    index: u64,
-    next_offset: i64,
-    chain: u64,
-}
-
-impl Predecessor {
-    fn of(header: &FrameHeader) -> Predecessor {
-        Predecessor {
-            index: header.index,
-            next_offset: header.next_offset(),
-            chain: header.chain,
-        }
-    }
-
-    fn at(position: &LogPosition) -> Predecessor {
-        Predecessor {
-            index: position.index,
-            next_offset: position.next_offset,
-            chain: position.chain,
-        }
-    }
-
-    fn is_continued_by(&self, header: &FrameHeader) -> bool {
-        let follows = header.check_follows(self.index, self.next_offset, self.chain);
-        follows.is_ok()
-    }
-}
 
 /// The evidence used to verify the end of a repaired range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,6 +1,8 @@
 //! A log position: the end of an entry, and the state that the next entry must continue.
 
+use crate::error::FrameFault;
 use crate::format::codec::{Malformed, Put, Reader};
+use crate::format::frame::FrameHeader;
 use crate::ids::FileId;
 
 /// The state of a log immediately after an entry.
@@ -45,6 +47,40 @@ impl LogPosition {
             next_offset: reader.i64()?,
             time_ms: reader.i64()?,
         })
+    }
+}
+
+/// The state that the next entry must continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Predecessor {
+    pub(crate) index: u64,
+    pub(crate) next_offset: i64,
+    pub(crate) chain: u64,
+}
+
+impl Predecessor {
+    pub(crate) fn of(header: &FrameHeader) -> Predecessor {
+        Predecessor {
+            index: header.index,
+            next_offset: header.next_offset(),
+            chain: header.chain,
+        }
+    }
+
+    pub(crate) fn at(position: &LogPosition) -> Predecessor {
+        Predecessor {
+            index: position.index,
+            next_offset: position.next_offset,
+            chain: position.chain,
+        }
+    }
+
+    pub(crate) fn check(&self, next: &FrameHeader) -> Result<(), FrameFault> {
+        next.check_follows(self.index, self.next_offset, self.chain)
+    }
+
+    pub(crate) fn is_continued_by(&self, next: &FrameHeader) -> bool {
+        self.check(next).is_ok()
     }
 }
 

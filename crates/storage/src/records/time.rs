@@ -12,6 +12,7 @@ use crate::format::effects::Payload;
 use crate::format::file_header::FIRST_FRAME;
 use crate::format::frame::FrameHeader;
 use crate::format::index::{PayloadSummary, SparseIndex};
+use crate::format::position::Predecessor;
 use crate::records::Records;
 use crate::segments::retry_if_replaced;
 use crate::segments::verify::corrupt_after_verification;
@@ -171,13 +172,10 @@ impl Records {
         let end = segment.end();
         let mut scan = segment.scan(&*handle.file, end, false);
         let (first, mut pos) = (&segment.first, from);
-        let mut last =
-            (pos == FIRST_FRAME).then_some((first.index, first.next_offset, first.chain));
+        let mut last = (pos == FIRST_FRAME).then(|| Predecessor::at(first));
         while pos < end {
             let checked = scan.frame(pos)?.and_then(|frame| match last {
-                Some((index, offset, chain)) => {
-                    frame.0.check_follows(index, offset, chain).map(|()| frame)
-                }
+                Some(last) => last.check(&frame.0).map(|()| frame),
                 None => Ok(frame),
             });
             let (header, payload) = match checked {
@@ -214,7 +212,7 @@ impl Records {
             {
                 return Ok(Some(found));
             }
-            last = Some((header.index, header.next_offset(), header.chain));
+            last = Some(Predecessor::of(&header));
             pos += header.frame_len();
         }
         Ok(None)

@@ -11,6 +11,7 @@ use crate::format::effects::Payload;
 use crate::format::file_header::FIRST_FRAME;
 use crate::format::footer::Footer;
 use crate::format::index::{IndexEntry, PayloadSummary, SparseIndex};
+use crate::format::position::Predecessor;
 use crate::format::scan::FrameScan;
 use crate::segments::SegmentList;
 
@@ -116,8 +117,7 @@ impl SegmentList {
         let scan = segment.scan(&*handle.file, end, false);
         let mut window = scan.ahead_until(pos + WINDOW_BYTES_MAX);
         let (first, mut at) = (&segment.first, pos);
-        let mut last =
-            (pos == FIRST_FRAME).then_some((first.index, first.next_offset, first.chain));
+        let mut last = (pos == FIRST_FRAME).then(|| Predecessor::at(first));
         while at < end {
             // The next cold read will not know its first frame's predecessor, so check that here.
             let is_complete = at - pos >= WINDOW_BYTES_MAX;
@@ -126,9 +126,7 @@ impl SegmentList {
                 false => window.frame(at)?.map(|(header, _)| header),
             };
             let checked = read.and_then(|header| match last {
-                Some((index, offset, chain)) => {
-                    header.check_follows(index, offset, chain).map(|()| header)
-                }
+                Some(last) => last.check(&header).map(|()| header),
                 None => Ok(header),
             });
             let fault = match checked {
@@ -136,7 +134,7 @@ impl SegmentList {
                 Ok(header) => {
                     segment.index_verified(&header, at);
                     at += header.frame_len();
-                    last = Some((header.index, header.next_offset(), header.chain));
+                    last = Some(Predecessor::of(&header));
                     continue;
                 }
                 Err(fault) => fault,
@@ -144,11 +142,11 @@ impl SegmentList {
             // The fault may be in the index alone, or the frames before a break in the hash chain
             // may be the wrong ones. A full scan rebuilds the index and records any damage.
             let is_new_break = fault == FrameFault::Chain && segment.damage_at(at).is_none();
-            let Some((index, from, _)) = last.filter(|_| at > pos && !is_new_break) else {
+            let Some(last) = last.filter(|_| at > pos && !is_new_break) else {
                 return self.rebuild_index(segment).map(|_| ());
             };
             let mut scan = window.ahead_until(end);
-            segment.add_damage(self.damage_from(segment, &mut scan, at, from, index, fault)?);
+            segment.add_damage(self.damage_from(segment, &mut scan, at, last, fault)?);
             break;
         }
         (segment.verified).add_cold_read(pos, at, is_cached(&*handle.file, pos..at));
@@ -160,11 +158,11 @@ impl SegmentList {
         segment: &Segment,
         scan: &mut FrameScan<'_>,
         at: u64,
-        from: i64,
-        index: u64,
+        before: Predecessor,
         fault: FrameFault,
     ) -> Result<DamagedRange> {
-        let (pos_to, to) = match scan.next_intact(at, index)? {
+        let from = before.next_offset;
+        let (pos_to, to) = match scan.next_intact(at, before.index)? {
             Some((pos, header)) => (pos, header.base_offset),
             None => (segment.end(), self.offset_after(segment)),
         };
@@ -207,42 +205,28 @@ impl SegmentList {
         let mut scan = segment.scan(&*handle.file, end, false);
         let mut index = SparseIndex::new();
         let (mut pos, mut good_from) = (FIRST_FRAME, FIRST_FRAME);
-        let (mut last_index, mut next_offset, mut chain) = (
-            segment.first.index,
-            segment.first.next_offset,
-            segment.first.chain,
-        );
+        let mut last = Predecessor::at(&segment.first);
         loop {
             while pos < end {
                 let checked = match scan.frame(pos)? {
-                    Ok((header, payload)) => header
-                        .check_follows(last_index, next_offset, chain)
-                        .map(|()| {
-                            (
-                                header,
-                                PayloadSummary::of(&header, pos, Payload::whole(payload)),
-                            )
-                        }),
+                    Ok((header, payload)) => last.check(&header).map(|()| {
+                        (
+                            header,
+                            PayloadSummary::of(&header, pos, Payload::whole(payload)),
+                        )
+                    }),
                     Err(fault) => Err(fault),
                 };
                 match checked {
                     Ok((header, noted)) => {
-                        index.push(header.index, header.base_offset, pos, chain, noted);
-                        (last_index, next_offset, chain) =
-                            (header.index, header.next_offset(), header.chain);
+                        index.push(header.index, header.base_offset, pos, last.chain, noted);
+                        last = Predecessor::of(&header);
                         pos += header.frame_len();
                     }
                     Err(fault) => {
                         is_whole = false;
                         segment.set_verified(good_from, pos);
-                        let damage = self.damage_from(
-                            segment,
-                            &mut scan,
-                            pos,
-                            next_offset,
-                            last_index,
-                            fault,
-                        )?;
+                        let damage = self.damage_from(segment, &mut scan, pos, last, fault)?;
                         pos = damage.pos.1;
                         good_from = pos;
                         segment.add_damage(damage);
@@ -259,8 +243,7 @@ impl SegmentList {
                                     aborted: None,
                                 },
                             );
-                            (last_index, next_offset, chain) =
-                                (header.index, header.next_offset(), header.chain);
+                            last = Predecessor::of(&header);
                             pos += header.frame_len();
                         }
                     }
