@@ -7,6 +7,9 @@
 //! - The handle and map are opened on demand and may be evicted, but never with unsynced bytes,
 //!   because a write-back error would be lost.
 
+mod damage;
+mod index;
+
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,16 +18,16 @@ use std::sync::{Arc, OnceLock, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+pub(crate) use self::damage::DamagedRange;
 use crate::disk::{DiskFile, MappedFile, OpenMode};
 use crate::error::{Error, Result, full_or, is_unreadable, unreadable_is_empty};
 use crate::files::Shared;
 use crate::files::age::SegmentAge;
-use crate::files::partial_index::{FrameStart, PartialIndex};
+use crate::files::partial_index::PartialIndex;
 use crate::files::trusted::TrustedFrom;
 use crate::files::verified::Verified;
 use crate::format::file_header::{FIRST_FRAME, FileHeader};
-use crate::format::frame::FrameHeader;
-use crate::format::index::{PayloadSummary, SparseIndex};
+use crate::format::index::SparseIndex;
 use crate::format::kind::SegmentKind;
 use crate::format::position::LogPosition;
 use crate::format::scan::FrameScan;
@@ -43,16 +46,6 @@ pub(crate) const WINDOW_BYTES_MAX: u64 = 4 << 20;
 const MAP_STEP: u32 = 64 << 20;
 /// Largest extent reserved at a time, in bytes.
 const EXTENT_MAX: u64 = 32 << 20;
-
-/// A range of unreadable offsets and its byte positions in the segment.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct DamagedRange {
-    pub(crate) pos: (u64, u64),
-    pub(crate) offsets: (i64, i64),
-    pub(crate) reason: String,
-    /// Whether the disk failed to read the range, which may be intact.
-    pub(crate) is_read_error: bool,
-}
 
 /// An open file and its memory map, which is created on demand.
 #[derive(Debug)]
@@ -637,59 +630,6 @@ impl Segment {
         Ok(())
     }
 
-    pub(crate) fn index_push(
-        &self,
-        header: &FrameHeader,
-        pos: u64,
-        chain: u64,
-        noted: PayloadSummary,
-    ) {
-        self.age.track_timestamp(noted.max_timestamp);
-        match self.index.lock().as_mut().map(Arc::make_mut) {
-            Some(index) => index.push(header.index, header.base_offset, pos, chain, noted),
-            None => self.partial_index.lock().add(header, pos),
-        }
-    }
-
-    /// Adds a verified frame to the partial index, unless there is a whole one.
-    pub(crate) fn index_verified(&self, header: &FrameHeader, pos: u64) {
-        if !self.is_sealed() && self.index.lock().is_none() {
-            self.partial_index.lock().add(header, pos);
-        }
-    }
-
-    /// Searches the partial index. Only a scan of the whole segment can index around damage.
-    pub(crate) fn find_without_index(
-        &self,
-        find: impl FnOnce(&PartialIndex) -> Option<FrameStart>,
-    ) -> Option<FrameStart> {
-        let found = find(&self.partial_index.lock())?;
-        (found.pos < self.end() && self.damaged.lock().is_empty()).then_some(found)
-    }
-
-    pub(crate) fn index(&self) -> Option<Arc<SparseIndex>> {
-        self.index.lock().clone()
-    }
-
-    /// Installs an index built up to `built_to`. Returns false if newer frames must be indexed
-    /// first, or if [`Segment::repairs`] has changed since the scan began. An index maintained by
-    /// the writer is never replaced.
-    pub(crate) fn install_index(&self, index: &SparseIndex, built_to: u64, repairs: u64) -> bool {
-        let mut slot = self.index.lock();
-        if repairs != self.repairs() {
-            return false;
-        }
-        if slot.is_some() && !self.is_sealed() {
-            return true;
-        }
-        if !self.is_sealed() && self.end() != built_to {
-            return false;
-        }
-        *slot = Some(Arc::new(index.clone()));
-        *self.partial_index.lock() = PartialIndex::default();
-        true
-    }
-
     /// Returns the end of the range from `pos` that may be served from the map.
     pub(crate) fn trusted_until(&self, pos: u64) -> u64 {
         let end = {
@@ -720,104 +660,6 @@ impl Segment {
 
     pub(crate) fn set_verified(&self, from: u64, to: u64) {
         self.verified.add(from, to);
-    }
-
-    pub(crate) fn damage_at(&self, pos: u64) -> Option<DamagedRange> {
-        let damaged = self.damaged.lock();
-        damaged
-            .iter()
-            .find(|d| d.pos.0 <= pos && pos < d.pos.1)
-            .cloned()
-    }
-
-    /// Whether the segment's file is missing.
-    pub(crate) fn is_missing(&self) -> bool {
-        self.damage_at(0).is_some_and(|d| d.pos.1 == u64::MAX)
-    }
-
-    /// Marks the file as missing and its records up to `end_offset` as damaged.
-    pub(crate) fn set_missing(&self, end_offset: i64) {
-        self.add_damage(DamagedRange {
-            pos: (0, u64::MAX),
-            offsets: (self.first.next_offset, end_offset),
-            reason: format!("{} is missing", self.name()),
-            is_read_error: false,
-        });
-    }
-
-    /// Like [`Segment::set_missing`], for a file that cannot be opened because of a read error.
-    pub(crate) fn set_inaccessible(&self, end_offset: i64) {
-        self.add_damage(DamagedRange {
-            pos: (0, u64::MAX),
-            offsets: (self.first.next_offset, end_offset),
-            reason: format!("{} cannot be opened (input/output error)", self.name()),
-            is_read_error: true,
-        });
-    }
-
-    /// Reverses [`Segment::set_inaccessible`] if the file can be opened again. Blocking.
-    pub(crate) fn retry_opening(&self, shared: &Shared) {
-        let is_whole_file =
-            |damage: &DamagedRange| damage.is_read_error && damage.pos.1 == u64::MAX;
-        let is_inaccessible = self.damaged.lock().iter().any(is_whole_file);
-        if is_inaccessible && shared.disk.open(&self.path, OpenMode::ReadOnly).is_ok() {
-            self.damaged.lock().retain(|damage| !is_whole_file(damage));
-        }
-    }
-
-    pub(crate) fn damage_of_offset(&self, offset: i64) -> Option<DamagedRange> {
-        let damaged = self.damaged.lock();
-        damaged
-            .iter()
-            .find(|d| d.offsets.0 <= offset && offset < d.offsets.1)
-            .cloned()
-    }
-
-    pub(crate) fn add_damage(&self, range: DamagedRange) {
-        let mut damaged = self.damaged.lock();
-        if !damaged.iter().any(|d| d.pos == range.pos) {
-            tracing::error!(file = %self.path.display(), from = range.offsets.0, to = range.offsets.1, what = %range.reason,
-                "damaged records are quarantined; the rest of the partition is served");
-            damaged.push(range);
-        }
-    }
-
-    /// Drops the damage that a scan of the whole segment has not found again. In a compacted
-    /// segment, intact frames disprove only read errors.
-    pub(crate) fn drop_passed_damage(&self, was_found: impl Fn((u64, u64)) -> bool) {
-        let mut damaged = self.damaged.lock();
-        let before = damaged.len();
-        let can_pass = |damage: &DamagedRange| damage.is_read_error || self.kind.has_entries();
-        damaged.retain(|damage| !can_pass(damage) || was_found(damage.pos));
-        let has_passed = damaged.len() < before;
-        drop(damaged);
-        if has_passed {
-            self.drop_index_after_repair();
-        }
-    }
-
-    /// The index may skip the formerly damaged ranges, and so lack their aborted transactions.
-    fn drop_index_after_repair(&self) {
-        let mut index = self.index.lock();
-        self.repairs.fetch_add(1, Ordering::AcqRel);
-        *index = None;
-    }
-
-    pub(crate) fn repairs(&self) -> u64 {
-        self.repairs.load(Ordering::Acquire)
-    }
-
-    /// Clears the recorded damage after the whole segment has been verified.
-    pub(crate) fn clear_damage(&self) {
-        if std::mem::take(&mut *self.damaged.lock()).is_empty() {
-            return;
-        }
-        tracing::info!(file = %self.path.display(), "damaged records have been repaired");
-        self.drop_index_after_repair();
-    }
-
-    pub(crate) fn damage(&self) -> Vec<DamagedRange> {
-        self.damaged.lock().clone()
     }
 }
 
