@@ -388,6 +388,7 @@ impl<O: Host> Replica<O> {
         self.restart_if_writable(context.host);
         let log = self.log();
         log.expire_producers(ages);
+        log.shrink_queues();
         if log.segments().count() == 0 {
             return;
         }

@@ -63,6 +63,14 @@ impl RaftLog {
         }
     }
 
+    /// Frees the unused capacity of the log's queues, which would otherwise keep the size of their
+    /// largest burst.
+    pub fn shrink_queues(&self) {
+        let mut state = self.state.lock();
+        state.entries.shrink_to_fit();
+        state.unsynced.pending.shrink_to_fit();
+    }
+
     /// Publishes the commit position to readers.
     pub(crate) fn publish(&self, state: &LogState) {
         let producers = match self.shared.has_bug(Bug::StableUncommitted) {

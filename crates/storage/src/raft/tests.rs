@@ -490,3 +490,22 @@ fn second_store_is_rejected() {
     );
     assert!(matches!(second, Err(Error::Locked { .. })));
 }
+
+#[test]
+fn the_queues_of_a_past_burst_are_freed() {
+    let store = open(&FaultDisk::new(1)).store;
+    let log = store.create_replica(spec(1), LogConfig::default()).unwrap();
+    for _ in 0..100 {
+        log.append_batch(1, &batch(&["a"], 1, None), 1).unwrap();
+    }
+    log.shrink_queues();
+    commit_all(&store, &log);
+    assert_eq!(values(&log, 0).len(), 100);
+    let capacity = || {
+        let state = log.state.lock();
+        state.entries.capacity() + state.unsynced.pending.capacity()
+    };
+    assert!(capacity() >= 200);
+    log.shrink_queues();
+    assert_eq!(capacity(), 0);
+}
