@@ -401,7 +401,9 @@ fn restore_header_and_footer(
         wrote = true;
     }
     let footer = match segment.is_sealed() {
-        true => Footer::read(&*file, &segment.name())?.filter(|f| f.first == segment.first),
+        true => segment
+            .read_footer(&*file)?
+            .filter(|f| f.first == segment.first),
         false => None,
     };
     // An index built while the segment was damaged may skip the repaired range.

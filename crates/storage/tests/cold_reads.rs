@@ -178,11 +178,15 @@ fn after_a_restart_sequential_and_live_readers_do_not_scan_the_active_segment() 
     }
 }
 
+/// The position of a frame in the first segment.
+fn position(offset: i64) -> u64 {
+    let len = (FRAME_HEADER_LEN + batch().bytes().len()).next_multiple_of(8);
+    512 + offset as u64 * len as u64
+}
+
 /// Overwrites the frame at `offset` with a later one.
 fn misplace_frame(file: &File, offset: i64) {
-    let len = (FRAME_HEADER_LEN + batch().bytes().len()).next_multiple_of(8);
-    let position = |offset: i64| 512 + offset as u64 * len as u64;
-    let mut frame = vec![0; len];
+    let mut frame = vec![0; (position(1) - position(0)) as usize];
     file.read_exact_at(&mut frame, position(150)).unwrap();
     file.write_all_at(&frame, position(offset)).unwrap();
 }
@@ -337,5 +341,19 @@ fn pages_that_are_evicted_right_after_a_cold_read_are_verified_again() {
             read_to(log, BATCHES),
             (1, Some(Error::Damaged { .. }))
         ));
+    });
+}
+
+#[test]
+fn a_seek_does_not_vouch_for_the_earlier_bytes_of_its_page() {
+    with_evictable_segment(|_, log, file| {
+        file.write_all_at(b"rot", position(1) - 20).unwrap();
+        evict(file);
+        log.records()
+            .read_blocking(&mut log.records().cursor(1), 1)
+            .unwrap();
+        // The earlier pages stand for those that were never evicted.
+        file.read_exact_at(&mut vec![0; 64 << 10], 0).unwrap();
+        assert!(matches!(read_to(log, 1), (0, Some(Error::Damaged { .. }))));
     });
 }

@@ -234,6 +234,8 @@ impl Drop for Output {
 
 /// Returns the producers and membership at the end of a segment, if its footer contains them.
 fn footer_state(log: &RaftLog, file: &Arc<Segment>) -> Option<(Producers, Membership)> {
-    let footer = Footer::read(&*file.read_handle(&log.shared).ok()?.file, &file.name()).ok()??;
+    let footer = file
+        .read_footer(&*file.read_handle(&log.shared).ok()?.file)
+        .ok()??;
     (footer.membership.index > 0).then_some((footer.producers, footer.membership))
 }

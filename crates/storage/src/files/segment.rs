@@ -27,6 +27,7 @@ use crate::files::partial_index::PartialIndex;
 use crate::files::trusted::TrustedFrom;
 use crate::files::verified::Verified;
 use crate::format::file_header::{FIRST_FRAME, FileHeader};
+use crate::format::footer::Footer;
 use crate::format::index::SparseIndex;
 use crate::format::kind::SegmentKind;
 use crate::format::position::LogPosition;
@@ -325,17 +326,16 @@ impl Segment {
         end: u64,
         from_device: bool,
     ) -> FrameScan<'a> {
-        let frame_before = |pos| match self.index.lock().as_ref() {
-            Some(index) => index.by_position(pos).map(|entry| entry.pos),
-            None => self
-                .partial_index
-                .lock()
-                .by_position(pos)
-                .map(|frame| frame.pos),
-        };
+        let frame_before = |pos| self.frame_before(pos);
         FrameScan::new(file, self.name(), end, from_device)
             .after(self.first.index)
             .before_reads(self.verified.track_reads(file, self.end(), frame_before))
+    }
+
+    /// Reads the footer, which shares a page with the last frames.
+    pub(crate) fn read_footer(&self, file: &dyn DiskFile) -> Result<Option<Footer>> {
+        (self.verified).track_page(file, self.end(), |pos| self.frame_before(pos));
+        Footer::read(file, &self.name())
     }
 
     pub(crate) fn is_dirty(&self) -> bool {

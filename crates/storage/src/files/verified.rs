@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use crate::disk::DiskFile;
+use crate::format::file_header::FIRST_FRAME;
 use crate::format::ranges::Ranges;
 
 /// How long a cold read whose pages the kernel did not keep shows that they can be read.
@@ -83,7 +84,10 @@ impl Verified {
         let mut examined: Option<Range<u64>> = None;
         move |read| {
             examined.take_if(|examined| read.start < examined.start);
-            let examined = examined.get_or_insert(read.start..read.start);
+            let examined = examined.get_or_insert_with(|| {
+                self.track_page(file, read.start, &frame_before);
+                read.start..read.start
+            });
             let from = self
                 .state
                 .lock()
@@ -97,6 +101,20 @@ impl Verified {
                 let frame = frame_before(part.start).unwrap_or(0).max(examined.start);
                 self.state.lock().unchecked.add(frame, part.end);
             }
+        }
+    }
+
+    /// Call before a read at `pos`, which also brings back the earlier bytes of an evicted page.
+    pub(crate) fn track_page(
+        &self,
+        file: &dyn DiskFile,
+        pos: u64,
+        frame_before: impl Fn(u64) -> Option<u64>,
+    ) {
+        let page = pos - pos % rustix::param::page_size() as u64;
+        if page < pos && !file.uncached_parts(page..pos, UNCHECKED_STEP).is_empty() {
+            let frame = frame_before(page).unwrap_or(FIRST_FRAME);
+            self.state.lock().unchecked.add(frame, pos);
         }
     }
 

@@ -180,7 +180,7 @@ impl SegmentList {
         if segment.is_sealed() {
             let handle = segment.read_handle(&self.shared)?;
             let repairs = segment.repairs();
-            let footer = Footer::read(&*handle.file, &segment.name())?;
+            let footer = segment.read_footer(&*handle.file)?;
             // The largest timestamp marks an index that skips damage, which may be repaired by now.
             let is_complete =
                 |f: &Footer| f.first == segment.first && f.index.max_timestamp < i64::MAX;

@@ -102,7 +102,7 @@ impl Snapshot {
                 mid_segment_boundary.end.membership.clone()
             }
             None => {
-                let footer = Footer::read(&*last.read_handle(&log.shared)?.file, &last.name())?;
+                let footer = last.read_footer(&*last.read_handle(&log.shared)?.file)?;
                 footer.map(|f| f.membership).unwrap_or_default()
             }
         };

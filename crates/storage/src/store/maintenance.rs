@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use crate::error::{Error, Result};
 use crate::files::pool::{PAUSE_FACTOR, PAUSE_MAX, POLL_INTERVAL, READY_AGE_MAX};
-use crate::format::footer::Footer;
 use crate::raft::seal::{PendingSeal, is_retriable};
 use crate::store::Store;
 
@@ -47,7 +46,7 @@ impl Store {
             .disk
             .open(&segment.path, crate::disk::OpenMode::Existing)
             .map_err(Error::io("reading a segment's newest timestamp"))
-            .and_then(|file| Footer::read(&*file, &segment.name()));
+            .and_then(|file| segment.read_footer(&*file));
         match footer {
             Ok(Some(footer)) if footer.first == segment.first => {
                 segment.age.set_max_timestamp(footer.index.max_timestamp);

@@ -38,6 +38,14 @@ impl Segment {
         (found.pos < self.end() && self.damaged.lock().is_empty()).then_some(found)
     }
 
+    /// The position of a known frame at or before `pos`.
+    pub(super) fn frame_before(&self, pos: u64) -> Option<u64> {
+        match self.index.lock().as_ref() {
+            Some(index) => Some(index.by_position(pos)?.pos),
+            None => Some(self.partial_index.lock().by_position(pos)?.pos),
+        }
+    }
+
     pub(crate) fn index(&self) -> Option<Arc<SparseIndex>> {
         self.index.lock().clone()
     }
