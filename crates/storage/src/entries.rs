@@ -95,6 +95,15 @@ struct Walk {
     pos: u64,
     /// The damage just before `pos`, which may or may not contain the first entry to read.
     skipped: Option<DamagedRange>,
+    age: Age,
+}
+
+/// Committed entries may have come from the disk, so their checksums are checked again. A follower
+/// would reject a damaged one without this replica learning of the damage.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Age {
+    Committed,
+    Uncommitted,
 }
 
 enum Start {
@@ -127,7 +136,9 @@ impl EntryReader {
         max_bytes: usize,
     ) -> Result<FramesOutcome> {
         match self.start_of_committed(from)? {
-            Start::At(segment, pos) => self.walk_frames(from, to, max_bytes, (segment, pos)),
+            Start::At(segment, pos) => {
+                self.walk_frames(from, to, max_bytes, (segment, pos), Age::Committed)
+            }
             Start::Cold(segment, task) => {
                 Ok(FramesOutcome::Cold(self.segments.cold(segment, task)))
             }
@@ -191,6 +202,7 @@ impl EntryReader {
         to: u64,
         max_bytes: usize,
         (segment, pos): (Arc<Segment>, u64),
+        age: Age,
     ) -> Result<FramesOutcome> {
         let mut walk = Walk {
             next: from,
@@ -200,6 +212,7 @@ impl EntryReader {
             segment,
             pos,
             skipped: None,
+            age,
         };
         while walk.wants_more() {
             match self.advance_walk(&mut walk) {
@@ -282,7 +295,11 @@ impl EntryReader {
                     break;
                 }
                 let payload = FRAME_HEADER_LEN..FRAME_HEADER_LEN + header.payload_len as usize;
-                walk.frames.push((header, frame.slice(payload)));
+                let payload = frame.slice(payload);
+                if walk.age == Age::Committed && header.check_payload(&payload).is_err() {
+                    return Ok(Some(ColdTask::Verify { pos: walk.pos }));
+                }
+                walk.frames.push((header, payload));
                 walk.remaining_bytes = walk.remaining_bytes.saturating_sub(len);
                 walk.next += 1;
             }

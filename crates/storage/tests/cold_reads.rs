@@ -357,3 +357,15 @@ fn a_seek_does_not_vouch_for_the_earlier_bytes_of_its_page() {
         assert!(matches!(read_to(log, 1), (0, Some(Error::Damaged { .. }))));
     });
 }
+
+#[test]
+fn damage_in_the_page_cache_is_found_before_a_follower_gets_it() {
+    with_evictable_segment(|_, log, file| {
+        file.write_all_at(b"rot", 32 << 10).unwrap();
+        match log.frames(1, 1, 1).unwrap() {
+            FramesOutcome::Cold(cold) => cold.run().unwrap(),
+            FramesOutcome::Frames(_) => panic!("the damaged entry was returned"),
+        }
+        assert_eq!(log.segments().quarantined().pop(), Some(0..1));
+    });
+}

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crate::entries::replay::EntryRef;
-use crate::entries::{FramesOutcome, lost};
+use crate::entries::{Age, FramesOutcome, lost};
 use crate::error::{Error, Result};
 use crate::files::segment::Segment;
 use crate::format::file_header::FIRST_FRAME;
@@ -30,7 +30,9 @@ impl RaftLog {
         if from > committed {
             // Hold the lock while slicing, so that a truncation sees every map in use.
             let start = self.start_of_uncommitted(&state, from)?;
-            return self.reader.walk_frames(from, to, max_bytes, start);
+            return self
+                .reader
+                .walk_frames(from, to, max_bytes, start, Age::Uncommitted);
         }
         drop(state);
         self.reader
