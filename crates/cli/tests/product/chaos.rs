@@ -307,9 +307,9 @@ fn records_written_during_a_segment_transfer_are_transferred_once() {
     let (offers, terms) = (offered("index"), offered("term"));
     let taken = numbers(&log(rebuilt), "snapshot received", "index");
     let seen = format!("offered {offers:?} in terms {terms:?}, taken {taken:?}");
-    // Each leader offers one snapshot. A later leader's offer may arrive too late to be accepted.
-    let leaders: BTreeSet<_> = terms.iter().collect();
-    assert_eq!(offers.len(), leaders.len(), "{seen}");
-    assert!((1..=offers.len()).contains(&taken.len()), "{seen}");
+    // Each leader causes at most one transfer. It may repeat an offer that has expired.
+    let leaders = BTreeSet::from_iter(&terms).len();
+    let failed = numbers(&log(rebuilt), "snapshot transfer failed", "index");
+    assert!(taken.len() + failed.len() <= leaders, "{seen}, {failed:?}");
     assert!(taken.iter().max() > offers.iter().min(), "{seen}");
 }
