@@ -14,6 +14,8 @@ const CRATES: &[(&str, &[&str])] = &[
     ("replica", &["record", "storage", "consensus"]),
     ("tier", &["record", "storage"]),
     ("state", &["record", "proto"]),
+    ("schema", &[]),
+    ("registry", &["schema"]),
     ("tls", &[]),
     ("login", &[]),
     (
@@ -26,6 +28,8 @@ const CRATES: &[(&str, &[&str])] = &[
             "replica",
             "tier",
             "state",
+            "schema",
+            "registry",
             "tls",
             "login",
         ],
@@ -45,7 +49,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "cli",
         &[
-            "storage", "tier", "broker", "client", "workload", "mirror", "tls", "kafka",
+            "storage", "tier", "broker", "client", "workload", "mirror", "tls", "kafka", "schema",
         ],
     ),
 ];
@@ -273,7 +277,7 @@ fn modules_have_no_cycles() {
 }
 
 /// The folders of `node`. Each may use only those before it.
-const NODE_LAYERS: [&str; 16] = [
+const NODE_LAYERS: [&str; 17] = [
     "base",
     "access",
     "peer",
@@ -285,6 +289,7 @@ const NODE_LAYERS: [&str; 16] = [
     "queues",
     "backup",
     "tiering",
+    "registry",
     "explain",
     "exporter",
     "node",

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use parking_lot::Mutex;
 use timberline_node::{
     Descriptors, Error, Lifecycle, Listener, Metrics, Node, OwnHost, Phase, RunningNode, Start,
@@ -20,7 +20,7 @@ use crate::config::BrokerConfig;
 use crate::console::Slot;
 use crate::kafka::ListenerName;
 use crate::waiting::WaitingStart;
-use crate::{canary, certificate, grpc, host, http, kafka, unused_keys};
+use crate::{canary, certificate, grpc, host, http, kafka, registry, unused_keys};
 
 /// How long a write to an HTTP client may stall.
 const HTTP_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,6 +39,7 @@ pub struct RunningBroker {
     grpc_addr: SocketAddr,
     http_addr: SocketAddr,
     kafka_addr: Option<SocketAddr>,
+    registry_addr: Option<SocketAddr>,
     health: grpc::Health,
     components: Mutex<Option<Components>>,
     stopped: Arc<Notify>,
@@ -116,6 +117,21 @@ impl Broker {
         let http_listener =
             http_listener.with_tls(listener_tls(&tls, Purpose::Http, config.tls.http));
         let kafka = kafka::open(&config, &tls, &metrics, &lifecycle, own_host).await?;
+        let registry = config.kafka.registry_listen.0.map(|address| {
+            open(
+                (address, "kafka.registry_listen"),
+                listen.kafka_connections_max,
+                "registry",
+            )
+        });
+        let (registry_listener, registry_addr) =
+            OptionFuture::from(registry).await.transpose()?.unzip();
+        let registry_listener = registry_listener.map(|listener| {
+            listener
+                .with_descriptors_below(descriptors.for_clients())
+                .with_write_timeout(HTTP_WRITE_TIMEOUT)
+                .with_tls(listener_tls(&tls, Purpose::Http, config.tls.kafka))
+        });
         // Health probes are served during log recovery.
         let http_slot = Slot::default();
         let http_listener = http_listener
@@ -173,6 +189,11 @@ impl Broker {
             }));
         }
         tasks.extend(kafka::serve(&node, &tls, kafka.open));
+        tasks.extend(
+            registry_listener
+                .zip(registry_addr)
+                .map(|(listener, address)| registry::serve(&node, listener, address)),
+        );
         unused_keys::warn(node.config(), &lifecycle.warnings);
         tasks.extend(tls.map(|tls| {
             lifecycle.spawn("certificates", |task| {
@@ -185,6 +206,7 @@ impl Broker {
             grpc_addr,
             http_addr,
             kafka_addr,
+            registry_addr,
             health,
             components: Mutex::new(Some(Components {
                 grpc,
@@ -212,6 +234,11 @@ impl RunningBroker {
     /// The bound address of the Kafka listener, or `None` if it is disabled.
     pub fn kafka_addr(&self) -> Option<SocketAddr> {
         self.kafka_addr
+    }
+
+    /// The bound address of the schema registry's listener, or `None` if it is disabled.
+    pub fn registry_addr(&self) -> Option<SocketAddr> {
+        self.registry_addr
     }
 
     /// The gRPC address advertised to clients, as HOST:PORT.

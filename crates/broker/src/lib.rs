@@ -3,6 +3,7 @@
 //! - `broker`: startup and shutdown. `waiting`: responses during startup.
 //! - `grpc`, `kafka`: the client APIs. `busy`: request time accounting for quotas.
 //! - `http`: probes, metrics and diagnostics. `console`: the web UI. `login`: HTTP authentication.
+//! - `registry`: the schema registry's REST API.
 //! - `canary`: a built-in client that measures latency and availability.
 //! - `host`: resource limits. `certificate`: the broker's TLS certificate.
 //! - `unused_keys`: warnings about settings that have no effect.
@@ -22,6 +23,7 @@ mod host;
 mod http;
 mod kafka;
 mod login;
+mod registry;
 mod unused_keys;
 mod waiting;
 

@@ -11,7 +11,7 @@ use crate::output::{columns, print, printable};
 /// Manage ACLs. When `access.mode` is `enforce`, operations are denied unless an ACL allows them.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  timberline acl add alice read topic:orders group:billing\n  timberline acl add alice read,write 'topic:logs-*'      every topic that begins with logs-\n  timberline acl add '*' describe 'topic:*'               all users, all topics\n  timberline acl add bob write topic:audit --deny         overrides any allow ACL\n  timberline acl explain alice write topic:orders\n  timberline acl remove alice read topic:orders\n\nA resource is topic:NAME, group:NAME, transactional-id:NAME or cluster. Operations: read, write, create, delete, alter,\ndescribe, describe-configs, alter-configs, idempotent-write, all. Read, write, delete and alter each imply describe."
+    after_help = "Examples:\n  timberline acl add alice read topic:orders group:billing\n  timberline acl add alice read,write 'topic:logs-*'      every topic that begins with logs-\n  timberline acl add '*' describe 'topic:*'               all users, all topics\n  timberline acl add bob write topic:audit --deny         overrides any allow ACL\n  timberline acl explain alice write topic:orders\n  timberline acl remove alice read topic:orders\n\nA resource is topic:NAME, group:NAME, transactional-id:NAME, subject:NAME or cluster. Operations: read, write, create, delete, alter,\ndescribe, describe-configs, alter-configs, idempotent-write, all. Read, write, delete and alter each imply describe."
 )]
 pub(crate) struct AclArgs {
     #[command(subcommand)]
@@ -116,7 +116,9 @@ fn parse_operations(text: &str) -> Result<Operations, String> {
 }
 
 fn parse_resource(text: &str) -> Result<ResourcePattern, String> {
-    let wrong = || "expected topic:NAME, group:NAME, transactional-id:NAME or cluster".to_owned();
+    let wrong = || {
+        "expected topic:NAME, group:NAME, transactional-id:NAME, subject:NAME or cluster".to_owned()
+    };
     let (kind, name) = text.split_once(':').unwrap_or((text, ""));
     let kind = AclResource::parse(kind).ok_or_else(wrong)?;
     if (kind == AclResource::Cluster) != name.is_empty() {

@@ -5,8 +5,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use crate::connect::without_empty_variables;
 use crate::{
     acl, backup, bench, broker, cluster, complete, consume, debug, demo, dev, drill, explain,
-    generate, group, mirror, partition, probe, produce, queue, quota, server, topic, transaction,
-    user, verify,
+    generate, group, mirror, partition, probe, produce, queue, quota, schema, server, topic,
+    transaction, user, verify,
 };
 
 /// Timberline: a log broker. Every record it acknowledges is on disk.
@@ -52,6 +52,8 @@ pub(crate) enum Command {
     Group(group::GroupArgs),
     Queue(queue::QueueArgs),
     Transaction(transaction::TransactionArgs),
+    Schema(schema::SchemaArgs),
+    Registry(schema::registry::RegistryArgs),
     Cluster(cluster::ClusterArgs),
     Backup(backup::BackupArgs),
     Branch(dev::branch::BranchArgs),

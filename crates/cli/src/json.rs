@@ -7,7 +7,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use serde_json::value::RawValue;
 use timberline_client::{BatchRecord, ProducerRecord};
+
+/// The schema ID and JSON of a key or value, or why it cannot be decoded.
+pub(crate) type Decoded = Result<(Value, String), String>;
 
 /// A record header in JSON form.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -36,10 +41,30 @@ pub(crate) struct RecordJson {
     key: Field,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
+    #[serde(
+        default,
+        deserialize_with = "present",
+        skip_serializing_if = "Option::is_none"
+    )]
+    key_json: Option<Box<RawValue>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    key_schema_id: Option<Value>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    key_error: Option<String>,
     #[serde(default, skip_serializing_if = "Field::is_missing")]
     value: Field,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
+    #[serde(
+        default,
+        deserialize_with = "present",
+        skip_serializing_if = "Option::is_none"
+    )]
+    value_json: Option<Box<RawValue>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    value_schema_id: Option<Value>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    value_error: Option<String>,
     #[serde(default)]
     headers: Vec<HeaderJson>,
 }
@@ -114,6 +139,13 @@ impl<'de> Deserialize<'de> for Field {
     }
 }
 
+/// JSON's null is a value here, not a tombstone.
+fn present<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Box<RawValue>>, D::Error> {
+    Box::deserialize(deserializer).map(Some)
+}
+
 /// Encodes bytes as a pair of text and base64 fields.
 fn encode_field(bytes: Option<&[u8]>) -> (Field, Option<String>) {
     match bytes {
@@ -180,7 +212,35 @@ impl RecordJson {
             value,
             value_base64,
             headers: record.headers().map(header).collect(),
+            ..RecordJson::default()
         }
+    }
+
+    /// Replaces the key and the value with their JSON, or adds the reason why there is none.
+    pub(crate) fn with_decoded(
+        mut self,
+        [key, value]: [Option<Decoded>; 2],
+    ) -> serde_json::Result<RecordJson> {
+        let fields = |decoded| match decoded {
+            Some(Ok((id, json))) => {
+                RawValue::from_string(json).map(|json| (Some(json), Some(id), None))
+            }
+            other => Ok((None, None, other.and_then(Result::err))),
+        };
+        (self.key_json, self.key_schema_id, self.key_error) = fields(key)?;
+        (self.value_json, self.value_schema_id, self.value_error) = fields(value)?;
+        if self.key_json.is_some() {
+            (self.key, self.key_base64) = Default::default();
+        }
+        if self.value_json.is_some() {
+            (self.value, self.value_base64) = Default::default();
+        }
+        Ok(self)
+    }
+
+    /// Whether the key and the value were decoded with a schema.
+    pub(crate) fn were_decoded(&self) -> [bool; 2] {
+        [self.key_schema_id.is_some(), self.value_schema_id.is_some()]
     }
 
     /// The source topic (empty if unspecified), or `None` if the record was not consumed from a
@@ -197,6 +257,16 @@ impl RecordJson {
         record.timestamp_ms = self.timestamp_ms;
         record.key = decode_field("key", self.key, self.key_base64)?;
         record.value = decode_field("value", self.value, self.value_base64)?;
+        for (name, json, data) in [
+            ("key", self.key_json, &mut record.key),
+            ("value", self.value_json, &mut record.value),
+        ] {
+            if let Some(json) = json
+                && data.replace(json.get().to_owned().into()).is_some()
+            {
+                return Err(format!("both `{name}` and `{name}_json` are given"));
+            }
+        }
         for header in self.headers {
             let value = decode_field("value", header.value, header.value_base64)?;
             record.headers.push((header.key, value));

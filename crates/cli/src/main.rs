@@ -44,6 +44,7 @@ mod queue;
 mod quota;
 mod runbook;
 mod runtime;
+mod schema;
 mod server;
 mod signals;
 mod telemetry;
@@ -100,6 +101,8 @@ fn run(command: cli::Command) -> Result<(), Failure> {
         Command::Mirror(args) => runtime::run(Box::pin(mirror::run(args))),
         Command::Partition(args) => runtime::run(Box::pin(partition::run(args))),
         Command::User(args) => runtime::run(Box::pin(user::run(args))),
+        Command::Schema(args) => runtime::run(Box::pin(schema::run(args))),
+        Command::Registry(args) => runtime::run(Box::pin(schema::registry::run(args))),
         Command::Quota(args) => runtime::run(Box::pin(quota::run(args))),
         Command::Acl(args) => runtime::run(Box::pin(acl::run(args))),
         Command::Broker(args) => runtime::run(Box::pin(broker::run(args))),

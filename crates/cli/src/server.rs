@@ -436,6 +436,9 @@ fn announce(config: &BrokerConfig, broker: &RunningBroker) {
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.clone());
     let kafka = broker.kafka_addr();
     let kafka = kafka.map_or_else(String::new, |address| format!("  Kafka {address}\n"));
+    let registry = (broker.registry_addr()).map_or_else(String::new, |address| {
+        format!("  schema registry {address}\n")
+    });
     let scheme = match config.tls.http {
         TlsUse::Required => "https",
         _ => "http",
@@ -445,7 +448,7 @@ fn announce(config: &BrokerConfig, broker: &RunningBroker) {
         false => String::new(),
     };
     let text = format!(
-        "timberline {} serves: broker {} of cluster {}\n  gRPC  {} (advertised as {})\n{kafka}  HTTP  {scheme}://{}/readyz /livez /metrics\n{console}  data  {}\n",
+        "timberline {} serves: broker {} of cluster {}\n  gRPC  {} (advertised as {})\n{kafka}{registry}  HTTP  {scheme}://{}/readyz /livez /metrics\n{console}  data  {}\n",
         env!("CARGO_PKG_VERSION"),
         config.broker.id,
         broker.cluster_id(),

@@ -81,6 +81,8 @@ named! {
         Cluster = "cluster",
         /// A transactional ID.
         TransactionalId = "transactional-id",
+        /// A subject of the schema registry.
+        Subject = "subject",
     }
 }
 

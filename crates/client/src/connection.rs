@@ -20,6 +20,7 @@ use timberline_proto::v1::group_service_client::GroupServiceClient;
 use timberline_proto::v1::metadata_service_client::MetadataServiceClient;
 use timberline_proto::v1::producer_service_client::ProducerServiceClient;
 use timberline_proto::v1::queue_service_client::QueueServiceClient;
+use timberline_proto::v1::registry_service_client::RegistryServiceClient;
 use timberline_proto::v1::tier_service_client::TierServiceClient;
 use timberline_proto::v1::transaction_service_client::TransactionServiceClient;
 use timberline_proto::{pieces, v1};
@@ -197,6 +198,11 @@ impl Connection {
 
     pub(crate) fn access(&self) -> AccessServiceClient<Connection> {
         AccessServiceClient::with_origin(self.clone(), self.origin.clone())
+            .max_decoding_message_size(self.max_message_bytes)
+    }
+
+    pub(crate) fn registry(&self) -> RegistryServiceClient<Connection> {
+        RegistryServiceClient::with_origin(self.clone(), self.origin.clone())
             .max_decoding_message_size(self.max_message_bytes)
     }
 

@@ -42,6 +42,7 @@ mod admin_logs;
 mod admin_queue_records;
 mod admin_queues;
 mod admin_redrive;
+mod admin_registry;
 mod admin_restore;
 mod admin_tier;
 mod admin_transactions;
@@ -93,6 +94,7 @@ pub use admin_queues::{
     QueueMember, QueuePartition, QueueSummary,
 };
 pub use admin_redrive::{DeadLetter, MissingOriginal, Redrive, RedriveOptions};
+pub use admin_registry::{REGISTRY_LEVEL, RegistryResponse, RegistryRole, RegistryStatus};
 pub use admin_restore::{
     ClusterRestore, PlannedTopic, PointChoice, Restore, RestorePlan, RestoreRequest, RestoreStatus,
     Rollback, SavedPosition, SavedPositions, TopicRestore,

@@ -15,8 +15,8 @@
 //! - `replication`: the local replicas, their shards, leadership and the metadata log.
 //! - `cluster`: discovery, the controller, and moving, repairing and compacting replicas.
 //! - `coordinator`: the replicated state machines that the next three use.
-//! - `groups`, `transactions`, `queues`, `backup`, `tiering`, `explain`: one feature each, with its
-//!   state, tasks and metrics.
+//! - `groups`, `transactions`, `queues`, `backup`, `tiering`, `registry`, `explain`: one feature
+//!   each, with its state, tasks and metrics.
 //! - `exporter`: the metrics endpoints. `node`: all components of a running broker.
 //! - `session`: the only entry point for clients.
 //! - `server`: startup, shutdown, calls from other brokers, and offline recovery.
@@ -40,6 +40,7 @@ mod groups;
 mod node;
 mod peer;
 mod queues;
+mod registry;
 mod replication;
 mod server;
 mod session;

@@ -39,6 +39,8 @@ pub const TOPIC: Detail<String> = plain("topic");
 pub const REGISTERED_DIRECTORY: Detail<String> = plain("registered_directory");
 /// The producer built an invalid batch; it was not damaged in transit.
 pub const MALFORMED: Detail<bool> = plain("malformed");
+/// The position in its batch of a record that does not match its schema.
+pub const RECORD_INDEX: Detail<i32> = plain("record_index");
 /// The producer's transaction timed out and was aborted.
 pub const TIMED_OUT: Detail<bool> = plain("timed_out");
 /// The request would change nothing.

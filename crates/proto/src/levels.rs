@@ -30,3 +30,6 @@ pub const VERIFIED_BACKUP_LEVEL: u32 = 10;
 /// recreated topic, and permits discarding records and selective redrives. Only an explicit command
 /// raises a cluster to it.
 pub const QUEUE_OPERATIONS_LEVEL: u32 = 11;
+/// The feature level that enables the schema registry, validation by topic and ACLs for subjects.
+/// Only an explicit command raises a cluster to it.
+pub const REGISTRY_LEVEL: u32 = 12;

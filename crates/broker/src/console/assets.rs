@@ -38,6 +38,8 @@ const FILES: &[(&str, &str, &str)] = files! {
     "queues.js": SCRIPT,
     "brokers.js": SCRIPT,
     "transactions.js": SCRIPT,
+    "schemas.js": SCRIPT,
+    "diff.js": SCRIPT,
 };
 
 /// Responds with the named file or 304 Not Modified. `None` if there is no such file.

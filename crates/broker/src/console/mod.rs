@@ -23,6 +23,7 @@ mod racks;
 mod records;
 mod request;
 mod response;
+mod schemas;
 mod stream;
 mod timeline;
 mod topics;
@@ -46,6 +47,7 @@ use tokio::sync::Semaphore;
 use timberline_node::{Caller, Lifecycle, Node, Overview, Session};
 
 use history::History;
+pub(crate) use request::check_host;
 use request::{Query, WritePermit};
 pub(crate) use response::error_response;
 use response::json;
@@ -132,6 +134,9 @@ async fn serve(console: &Arc<Console>, request: Request) -> Result<Response, Api
     }
     request::check_host(cluster.config(), request.headers())?;
     let (parts, body) = request.into_parts();
+    if let (&Method::GET, Some(target)) = (&parts.method, schemas::target_of(&parts.uri)) {
+        return schemas::get(&visitor, target).await;
+    }
     let path = parts.uri.path();
     let segments = request::segments(path.strip_prefix("/console/").unwrap_or_default())?;
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();

@@ -84,6 +84,19 @@ struct Preview {
     hex: Option<String>,
     /// Whether the bytes were truncated.
     cut: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    decoded: Option<Decoded>,
+    /// Why bytes that name a schema could not be decoded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    decoding_error: Option<String>,
+}
+
+/// A key or value as JSON, or the beginning of that.
+#[derive(Debug, PartialEq, Serialize)]
+struct Decoded {
+    schema_id: i32,
+    json: String,
+    cut: bool,
 }
 
 impl Preview {
@@ -99,7 +112,25 @@ impl Preview {
             Err(_) => None,
         };
         let hex = || prefix.iter().map(|byte| format!("{byte:02x}")).collect();
+        let (decoded, decoding_error) = match bytes.decoded {
+            Some(pb::ConsoleDecoded {
+                schema_id,
+                json,
+                truncated: cut,
+                error,
+            }) if error.is_empty() => (
+                Some(Decoded {
+                    schema_id,
+                    json,
+                    cut,
+                }),
+                None,
+            ),
+            other => (None, other.map(|failed| failed.error)),
+        };
         Preview {
+            decoded,
+            decoding_error,
             size: bytes.size,
             hex: text.is_none().then(hex),
             text: text.map(str::to_owned),
@@ -421,6 +452,7 @@ mod tests {
         Preview::of(pb::ConsoleBytes {
             prefix: Bytes::copy_from_slice(bytes),
             size,
+            decoded: None,
         })
     }
 

@@ -183,7 +183,7 @@ fn without_port(authority: &str) -> &str {
 ///
 /// # Errors
 /// `PERMISSION_DENIED` for an unrecognized host name.
-pub(super) fn check_host(config: &BrokerConfig, headers: &HeaderMap) -> Result<(), ApiError> {
+pub(crate) fn check_host(config: &BrokerConfig, headers: &HeaderMap) -> Result<(), ApiError> {
     let host =
         without_port(text_of(headers, header::HOST).unwrap_or_default()).to_ascii_lowercase();
     let host = host.trim_end_matches('.');

@@ -34,6 +34,7 @@ use timberline_proto::v1::group_service_server::GroupService;
 use timberline_proto::v1::metadata_service_server::MetadataService;
 use timberline_proto::v1::producer_service_server::ProducerService;
 use timberline_proto::v1::queue_service_server::QueueService;
+use timberline_proto::v1::registry_service_server::RegistryService;
 use timberline_proto::v1::tier_service_server::TierService;
 use timberline_proto::v1::transaction_service_server::TransactionService;
 use timberline_proto::v1::*;
@@ -271,6 +272,13 @@ service! {
     skip_lost_records(SkipLostRecordsRequest) -> SkipLostRecordsResponse;
     verify_store(VerifyStoreRequest) -> VerifyStoreResponse;
     adopt_store(AdoptStoreRequest) -> AdoptStoreResponse;
+}
+
+service! {
+    RegistryService:
+    call_registry(CallRegistryRequest) -> CallRegistryResponse;
+    describe_registry(DescribeRegistryRequest) -> RegistryStatus;
+    alter_registry(AlterRegistryRequest) -> AlterRegistryResponse;
 }
 
 service! {

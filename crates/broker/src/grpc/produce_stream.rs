@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
-use futures::Stream;
+use futures::{Stream, TryFutureExt};
 use prost::Message;
 use timberline_node::{AckSink, ActiveCall, BatchAck, Flow, ProduceMode, ReplyTo, Retry, Session};
 use timberline_proto::error::{ApiError, Reason};
@@ -30,6 +30,9 @@ use super::{Requests, inbound_error};
 const IN_FLIGHT_PER_PARTITION: i32 = 5;
 /// Maximum messages processed before yielding to other tasks.
 const MESSAGES_PER_POLL: usize = 32;
+
+/// The future that validates and submits a batch, if its topic needs one.
+type Validation = Option<Retry<()>>;
 
 enum Phase {
     /// The stream accepts only the initial hello message.
@@ -56,9 +59,9 @@ pub(super) struct ProduceStream<I> {
     held_since: Option<Instant>,
     /// Throttles reading while the caller is over its quota.
     paused: Option<Pin<Box<Sleep>>>,
-    /// A batch that fails permanently unless the local metadata is stale. Reading pauses until that
-    /// is known.
-    recheck: Option<(ProduceBatch, Retry<()>)>,
+    /// A batch whose schemas are being validated, or that fails permanently unless the local
+    /// metadata is stale. Reading pauses until that is known.
+    recheck: Option<(ProduceBatch, Retry<Validation>)>,
     joining: PendingJoins,
     draining: Pin<Box<dyn Future<Output = ()> + Send>>,
     drained: bool,
@@ -197,12 +200,17 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
         }
     }
 
-    fn submitted(&mut self, message: ProduceBatch, result: Result<(), ApiError>) {
-        if let Err(error) = result {
-            return self.reject(message, &error);
+    fn submitted(&mut self, message: ProduceBatch, result: Result<Validation, ApiError>) {
+        match result {
+            Err(error) => self.reject(message, &error),
+            Ok(Some(validation)) => {
+                self.recheck = Some((message, Box::pin(validation.map_ok(|()| None))))
+            }
+            Ok(None) => {
+                self.in_flight += 1;
+                self.in_flight_bytes += message.batch.len() as u64;
+            }
         }
-        self.in_flight += 1;
-        self.in_flight_bytes += message.batch.len() as u64;
     }
 
     fn reject(&mut self, message: ProduceBatch, error: &ApiError) {
@@ -217,17 +225,15 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
             })));
     }
 
-    /// Retries the batch that is waiting for up-to-date metadata. Returns false while the batch is
-    /// still waiting.
+    /// Advances the batch in `recheck`. Returns false while it is still waiting.
     fn poll_recheck(&mut self, context: &mut Context<'_>) -> bool {
-        let Some((_, retry)) = &mut self.recheck else {
-            return true;
-        };
-        let Poll::Ready(result) = retry.as_mut().poll(context) else {
-            return false;
-        };
-        if let Some((message, _)) = self.recheck.take() {
-            self.submitted(message, result);
+        while let Some((_, retry)) = &mut self.recheck {
+            let Poll::Ready(result) = retry.as_mut().poll(context) else {
+                return false;
+            };
+            if let Some((message, _)) = self.recheck.take() {
+                self.submitted(message, result);
+            }
         }
         true
     }
@@ -238,7 +244,7 @@ fn produce(
     sink: &Arc<AckSink>,
     message: &ProduceBatch,
     mode: ProduceMode,
-) -> Result<(), ApiError> {
+) -> Result<Validation, ApiError> {
     let reply = ReplyTo::Stream(sink, message.correlation_id);
     session.produce(
         &message.topic_id,

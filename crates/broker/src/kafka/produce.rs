@@ -9,6 +9,7 @@ use timberline_kafka::{Code, Head, frame};
 use timberline_node::{
     Epochs, Flow, MetadataRetry, Operation, Outcome as Written, ProduceMode, ReplyTo, Resource,
 };
+use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::InitProducerRequest;
 use timberline_record::BatchHeader;
@@ -187,6 +188,12 @@ fn error_response(
         index,
         error_code: code.number(),
         base_offset: -1,
+        record_errors: Vec::from_iter(cause.and_then(|cause| {
+            Some(produce::BatchIndexAndErrorMessage {
+                batch_index: cause.detail(detail::RECORD_INDEX)?,
+                batch_index_error_message: Some(cause.message.clone()),
+            })
+        })),
         error_message: cause.map(|cause| cause.message.clone()),
         current_leader: cause.and_then(error::leader_in).map_or_else(
             produce::LeaderIdAndEpoch::default,
@@ -268,6 +275,10 @@ impl BatchTarget<'_> {
                 sending,
                 reply_to,
             );
+            let taken = match taken {
+                Ok(Some(validation)) => validation.await,
+                taken => taken.map(drop),
+            };
             let Err(cause) = taken else {
                 return Ok(written);
             };

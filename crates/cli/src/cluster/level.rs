@@ -4,8 +4,8 @@ use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
 use timberline_client::{
-    Admin, BACKUP_LEVEL, COMPACTION_LEVEL, Error, QUEUE_OPERATIONS_LEVEL, QUEUES_LEVEL, Reason,
-    STORE_LEVEL, TIER_LEVEL, VERIFIED_BACKUP_LEVEL,
+    Admin, BACKUP_LEVEL, COMPACTION_LEVEL, Error, QUEUE_OPERATIONS_LEVEL, QUEUES_LEVEL,
+    REGISTRY_LEVEL, Reason, STORE_LEVEL, TIER_LEVEL, VERIFIED_BACKUP_LEVEL,
 };
 
 use crate::confirm::confirm;
@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
 
 /// The features of each level. Levels below that of compaction are enabled on first use.
-const LEVELS: [(u32, &str); 10] = [
+const LEVELS: [(u32, &str); 11] = [
     (
         2,
         "users, ACLs, quotas; classic groups survive coordinator failover",
@@ -43,6 +43,7 @@ const LEVELS: [(u32, &str); 10] = [
         QUEUE_OPERATIONS_LEVEL,
         "queues keep locks through planned leader changes; `queue discard`; selective redrives",
     ),
+    (REGISTRY_LEVEL, "the schema registry and schema validation"),
 ];
 const NEWEST: u32 = LEVELS[LEVELS.len() - 1].0;
 /// Maximum number of concurrent topic configuration requests.
@@ -54,7 +55,7 @@ const CONCURRENCY: usize = 16;
 /// start at the newest level.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  timberline cluster level\n  timberline cluster level --raise 11"
+    after_help = "Examples:\n  timberline cluster level\n  timberline cluster level --raise 12"
 )]
 pub(super) struct LevelArgs {
     /// The new feature level. All brokers must support it.

@@ -12,7 +12,8 @@ use timberline_client::{
 };
 
 use super::plan::{LeaderlessPartitions, Planner, Ranges};
-use super::{ConsumeArgs, Outages, Printer, outage_deadline, sleep_until};
+use super::printer::Printer;
+use super::{ConsumeArgs, Outages, outage_deadline, sleep_until};
 use crate::failure::Failure;
 use crate::signals::{Signals, listen_while_writing};
 use crate::values::From;
@@ -61,7 +62,7 @@ pub(super) async fn run(args: &ConsumeArgs, client: &Client, group: &str) -> Res
     let mut member = Member {
         outages: Outages::new(consumer.outages()),
         consumer,
-        printer: Printer::new(args),
+        printer: Printer::new(args, client).await?,
         remaining: args.count.unwrap_or(u64::MAX),
         goal,
         received_at: Instant::now(),
@@ -241,7 +242,9 @@ impl Member<'_> {
                 Ok(record) => record,
                 Err(error) => return self.skip_unreadable(error).await,
             };
-            self.printer.print(batch.topic(), partition, &record)?;
+            self.printer
+                .print(batch.topic(), partition, &record)
+                .await?;
             self.remaining -= 1;
             if self.remaining == 0 {
                 self.printer.flush()?;

@@ -9,31 +9,30 @@
 mod format;
 mod group;
 mod plan;
+mod printer;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::io::{self, BufWriter, StdoutLock, Write};
+use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use clap_complete::ArgValueCandidates;
 use futures::FutureExt;
 use timberline_client::{
-    BatchRecord, Consumer, ConsumerOptions, Error, Isolation, Outage, Position, RecordBatch,
+    Consumer, ConsumerOptions, Error, Isolation, Outage, Position, RecordBatch,
 };
 
 use crate::complete::{groups, topics};
 use crate::connect::{ClientArgs, RackArgs, fetch_topic};
 use crate::failure::{Failure, UNREACHABLE, cause_of};
-use crate::json::RecordJson;
+use crate::schema::RegistryUrl;
 use crate::signals::{Signals, listen_while_writing};
 use crate::values::{From, Separator, parse_duration, parse_from, parse_separator};
 use crate::waiting::{WARN_AFTER, Watch, leaderless, watch_transactions};
 use format::Template;
 use plan::{LeaderlessPartitions, Planner, Ranges};
+use printer::Printer;
 use tokio::sync::watch;
-
-/// Size of the output buffer.
-const OUTPUT_BYTES: usize = 256 << 10;
 
 /// Read records.
 ///
@@ -115,6 +114,14 @@ pub(crate) struct ConsumeArgs {
     /// Print records in JSON.
     #[arg(short, long, value_enum, conflicts_with_all = ["raw", "format", "key_separator"])]
     output: Option<RecordFormat>,
+
+    /// Print Avro, Protobuf and JSON Schema records as JSON, with schemas from the registry. Other
+    /// values are printed as bytes, with the reason.
+    #[arg(long, conflicts_with = "raw")]
+    decode: bool,
+
+    #[command(flatten)]
+    registry: RegistryUrl,
 
     /// Fail if no record arrives for this long (exit code 4).
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
@@ -220,7 +227,7 @@ pub(crate) async fn run(args: ConsumeArgs) -> Result<(), Failure> {
         begun: HashSet::new(),
         unfinished: HashMap::new(),
         remaining: args.count.unwrap_or(u64::MAX),
-        printer: Printer::new(&args),
+        printer: Printer::new(&args, &client).await?,
         signals: listen_while_writing()?,
         args: &args,
     };
@@ -299,7 +306,7 @@ impl Reading<'_> {
             };
             self.received_at = Instant::now();
             match next {
-                Ok(batch) => self.print(&batch)?,
+                Ok(batch) => self.print(&batch).await?,
                 Err(error) => self.skip_unreadable(error).await?,
             }
         }
@@ -355,7 +362,7 @@ impl Reading<'_> {
             .incomplete_read_failure(self.args, &partitions, self.unreachable_error())
     }
 
-    fn print(&mut self, batch: &RecordBatch) -> Result<(), Failure> {
+    async fn print(&mut self, batch: &RecordBatch) -> Result<(), Failure> {
         let partition = batch.partition();
         self.begun.insert(partition);
         let end = self.ends.get(&partition).copied().unwrap_or(0);
@@ -376,7 +383,9 @@ impl Reading<'_> {
             if record.offset >= end && !is_begun || self.remaining == 0 {
                 break;
             }
-            self.printer.print(batch.topic(), partition, &record)?;
+            self.printer
+                .print(batch.topic(), partition, &record)
+                .await?;
             self.remaining -= 1;
             if !is_begun && let Some(key) = transaction {
                 // A broker delivers a transaction's records only after its marker is committed.
@@ -539,95 +548,4 @@ async fn sleep_until(at: Option<Instant>) {
 
 fn warn(error: &Error) {
     let _ = writeln!(io::stderr(), "warning: {error}");
-}
-
-/// The output format for records.
-enum Style<'a> {
-    Raw(&'a [u8]),
-    Template(&'a Template),
-    /// The key and value, joined by this separator.
-    Pair(&'a [u8]),
-    Line,
-    JsonLine,
-    JsonArray,
-}
-
-struct Printer<'a> {
-    out: BufWriter<StdoutLock<'static>>,
-    style: Style<'a>,
-    first: bool,
-}
-
-impl<'a> Printer<'a> {
-    fn new(args: &'a ConsumeArgs) -> Printer<'a> {
-        let style = match (&args.format, &args.key_separator, args.output) {
-            _ if args.raw => Style::Raw(
-                args.delimiter
-                    .as_ref()
-                    .map_or(&[], |Separator(bytes)| bytes),
-            ),
-            (Some(template), ..) => Style::Template(template),
-            (_, Some(Separator(bytes)), _) => Style::Pair(bytes),
-            (.., Some(RecordFormat::Json)) => Style::JsonArray,
-            (.., Some(RecordFormat::Jsonl)) => Style::JsonLine,
-            _ => Style::Line,
-        };
-        Printer {
-            out: BufWriter::with_capacity(OUTPUT_BYTES, io::stdout().lock()),
-            style,
-            first: true,
-        }
-    }
-
-    fn begin(&mut self) -> io::Result<()> {
-        match self.style {
-            Style::JsonArray => self.out.write_all(b"["),
-            _ => Ok(()),
-        }
-    }
-
-    fn end(&mut self) -> io::Result<()> {
-        if matches!(self.style, Style::JsonArray) {
-            let end: &[u8] = if self.first { b"]\n" } else { b"\n]\n" };
-            self.out.write_all(end)?;
-        }
-        self.out.flush()
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
-    }
-
-    fn print(&mut self, topic: &str, partition: i32, record: &BatchRecord) -> io::Result<()> {
-        let value = record.value.as_deref().unwrap_or_default();
-        let out = &mut self.out;
-        match self.style {
-            Style::Raw(delimiter) => {
-                out.write_all(value)?;
-                out.write_all(delimiter)?;
-            }
-            Style::Template(template) => template.write(out, topic, partition, record)?,
-            Style::Pair(separator) => {
-                out.write_all(record.key.as_deref().unwrap_or_default())?;
-                out.write_all(separator)?;
-                out.write_all(value)?;
-                out.write_all(b"\n")?;
-            }
-            Style::Line => {
-                out.write_all(value)?;
-                out.write_all(b"\n")?;
-            }
-            Style::JsonLine | Style::JsonArray => {
-                if matches!(self.style, Style::JsonArray) {
-                    out.write_all(if self.first { b"\n" } else { b",\n" })?;
-                }
-                serde_json::to_writer(&mut *out, &RecordJson::of(topic, partition, record))?;
-                if matches!(self.style, Style::JsonLine) {
-                    out.write_all(b"\n")?;
-                }
-            }
-        }
-        self.first = false;
-        Ok(())
-    }
 }

@@ -21,6 +21,9 @@ const SMALL_POOL: &str = "storage.pool_bytes=512MiB";
 const FILE: &str = "cluster.json";
 /// Lock file that serializes changes to the state.
 const LOCK: &str = "cluster.lock";
+const REGISTRY_KEY: &str = "kafka.registry_listen";
+/// The distance of the registry's port from the gRPC port.
+const REGISTRY_PORT_OFFSET: u16 = 4;
 /// Format version of the state file.
 const VERSION: u32 = 1;
 
@@ -46,6 +49,9 @@ pub(super) struct DevBroker {
     pub(super) id: i32,
     pub(super) rack: Option<String>,
     pub(super) addresses: BrokerAddresses,
+    /// The schema registry's listener.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) registry: Option<SocketAddr>,
     pub(super) data_dir: PathBuf,
     pub(super) log: PathBuf,
     /// The broker's most recent process, or `None` after the cluster was shut down.
@@ -71,6 +77,7 @@ impl LocalCluster {
             id: spec.id,
             rack: spec.rack.clone(),
             addresses: spec.addresses,
+            registry: None,
             data_dir: spec.data_dir.clone(),
             log: spec.log.clone(),
             process: None,
@@ -110,7 +117,10 @@ impl LocalCluster {
             peer_advertise: None,
             data_dir: broker.data_dir.clone(),
             log: broker.log.clone(),
-            flags: flags.clone(),
+            flags: (broker.registry.iter())
+                .map(|address| format!("--set={REGISTRY_KEY}={address}"))
+                .chain(flags.iter().cloned())
+                .collect(),
             certificates: self.certificates.clone(),
         };
         self.brokers.iter().map(spec).collect()
@@ -153,13 +163,53 @@ impl LocalCluster {
         addresses.map_or_else(String::new, |all| format!("Kafka      {}\n", all.join(",")))
     }
 
-    /// Returns the output line with the address of the first broker's console.
-    pub(super) fn console_line(&self) -> String {
-        let scheme = if self.certificates.is_some() {
+    /// Gives each stopped broker a registry listener, unless its port is taken or the user set one.
+    pub(super) fn choose_registry_ports(&mut self) {
+        let is_wanted = cfg!(feature = "registry")
+            && !self
+                .set
+                .iter()
+                .any(|setting| setting.starts_with(REGISTRY_KEY));
+        for broker in self
+            .brokers
+            .iter_mut()
+            .filter(|broker| broker.alive().is_none())
+        {
+            let grpc = broker.addresses.grpc;
+            let address = grpc
+                .port()
+                .checked_add(REGISTRY_PORT_OFFSET)
+                .map(|port| SocketAddr::new(grpc.ip(), port));
+            broker.registry =
+                address.filter(|address| is_wanted && std::net::TcpListener::bind(address).is_ok());
+        }
+    }
+
+    fn scheme(&self) -> &str {
+        if self.certificates.is_some() {
             "https"
         } else {
             "http"
-        };
+        }
+    }
+
+    /// Returns the output line with the URLs of the schema registry.
+    pub(super) fn registry_line(&self) -> String {
+        let urls = Vec::from_iter(
+            self.brokers
+                .iter()
+                .filter_map(|broker| Some(format!("{}://{}", self.scheme(), broker.registry?))),
+        );
+        if urls.is_empty() {
+            String::new()
+        } else {
+            format!("registry   {}\n", urls.join(","))
+        }
+    }
+
+    /// Returns the output line with the address of the first broker's console.
+    pub(super) fn console_line(&self) -> String {
+        let scheme = self.scheme();
         let line = |broker: &DevBroker| {
             format!("console    {scheme}://{}/console/\n", broker.addresses.http)
         };

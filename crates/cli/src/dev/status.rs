@@ -126,6 +126,7 @@ pub(super) fn value(state: &LocalCluster) -> Value {
             "http": broker.addresses.http.to_string(),
             "kafka": broker.addresses.kafka.map(|kafka| kafka.to_string()),
             "data_dir": broker.data_dir.display().to_string(),
+            "registry": broker.registry,
         })
     };
     json!({
@@ -203,7 +204,7 @@ mod tests {
         assert_eq!(keys(&value), ["bootstrap", "brokers"]);
         let second = &value["brokers"][1];
         let expected = [
-            "id", "rack", "pid", "state", "grpc", "peer", "http", "kafka", "data_dir",
+            "id", "rack", "pid", "state", "grpc", "peer", "http", "kafka", "data_dir", "registry",
         ];
         assert_eq!(keys(second), expected);
         assert_eq!(second["id"], 2);

@@ -18,6 +18,7 @@ use super::{InputFormat, ProduceArgs};
 use crate::failure::Failure;
 use crate::json::RecordJson;
 use crate::produce::records::{bad_line, with_resume_hint};
+use crate::schema::Encoder;
 use crate::values::{SECONDS, Separator, count};
 
 /// How long to wait for in-flight records after a signal.
@@ -266,6 +267,9 @@ pub(super) struct Feeder<'a> {
     pub(super) feeding: &'a FeedState,
     pub(super) copies: CopyPartitioner,
     pub(super) keys: KeyUse,
+    pub(super) encoder: Option<Encoder>,
+    /// Whether keys and values are encoded.
+    pub(super) encodes: [bool; 2],
 }
 
 /// What the records so far reveal about the need for keys.
@@ -331,6 +335,7 @@ impl Feeder<'_> {
                 return Ok(());
             }
             let record = match &finder {
+                None if self.encodes[1] && line.trim_ascii().is_empty() => continue,
                 None => template.record(None, line),
                 Some(finder) => {
                     // Concatenated files may contain byte-order marks on any line.
@@ -391,6 +396,18 @@ impl Feeder<'_> {
         template: &Template,
         line: u64,
     ) -> Result<ProducerRecord, Failure> {
+        if json
+            .were_decoded()
+            .into_iter()
+            .zip(self.encodes)
+            .any(|(was_decoded, encodes)| was_decoded && !encodes)
+        {
+            return Err(bad_line(
+                line,
+                line,
+                "a decoded key needs --key-subject, and a decoded value --encode or --subject",
+            ));
+        }
         let source = json.source().map(str::to_owned);
         let record = json.into_record(Arc::clone(&template.topic));
         let mut record = record.map_err(|reason| bad_line(line, line, &reason))?;
@@ -422,7 +439,17 @@ impl Feeder<'_> {
         }
     }
 
-    fn send_line(&mut self, record: ProducerRecord, number: u64, done: u64) -> Result<(), Failure> {
+    fn send_line(
+        &mut self,
+        mut record: ProducerRecord,
+        number: u64,
+        done: u64,
+    ) -> Result<(), Failure> {
+        if let Some(encoder) = &self.encoder {
+            encoder
+                .encode(&mut record)
+                .map_err(|reason| bad_line(number, number, &reason))?;
+        }
         if self.lacks_required_key(&record) {
             return Err(bad_line(
                 number,

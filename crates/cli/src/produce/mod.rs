@@ -29,6 +29,7 @@ use crate::connect::{ClientArgs, fetch_topic};
 use crate::failure::Failure;
 use crate::output::{Format, print};
 use crate::progress::{Progress, Unit};
+use crate::schema::{Encoder, EncodingArgs};
 use crate::signals::Signals;
 use crate::values::{
     Separator, count, parse_codec, parse_duration, parse_pair, parse_separator, parse_size,
@@ -133,6 +134,9 @@ pub(crate) struct ProduceArgs {
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_duration, requires = "transactional_id")]
     transaction_timeout: Duration,
 
+    #[command(flatten)]
+    encoding: EncodingArgs,
+
     /// Output format; `table` prints only the record count.
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
@@ -157,6 +161,19 @@ pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
     let (source, total) = open(&args)?;
     let client = args.client.connect().await?;
     let partitions = check_partition(&client, &args).await?;
+    let encodes = args
+        .encoding
+        .choices(&args.topic)
+        .map(|choice| choice.is_some());
+    let mut encoder = None;
+    if encodes.contains(&true) {
+        let api = args
+            .encoding
+            .registry
+            .open(&args.client, Some(&client))
+            .await?;
+        encoder = Some(Encoder::fetch(api, &args.encoding, &args.topic).await?);
+    }
     let options = ProducerOptions::default()
         .codec(args.compression)
         .linger(args.linger)
@@ -182,6 +199,8 @@ pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
                 feeding: &feeding,
                 copies,
                 keys: KeyUse::NoneYet,
+                encoder,
+                encodes,
             };
             feeder.run(source)
         })

@@ -6,6 +6,7 @@ use std::os::unix::process::parent_id;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use timberline_broker::config::TlsUse;
 use timberline_broker::{Broker, BrokerConfig};
 use tokio::signal::unix::SignalKind;
 
@@ -19,8 +20,13 @@ pub(super) const SETTINGS: [(&str, &str); 4] = [
     ("storage.journal_bytes", "4MiB"),
     ("storage.pool_bytes", "0B"),
 ];
-pub(super) const LISTENERS: [&str; 4] =
-    ["listen.grpc", "listen.peer", "listen.http", "listen.kafka"];
+pub(super) const LISTENERS: [&str; 5] = [
+    "listen.grpc",
+    "listen.peer",
+    "listen.http",
+    "listen.kafka",
+    "kafka.registry_listen",
+];
 
 /// Completes when `parent` has exited. `PR_SET_PDEATHSIG` would also fire when only the thread that
 /// started this process exits.
@@ -56,6 +62,7 @@ pub(super) async fn serve(config: BrokerConfig) -> Result<(), Failure> {
         broker.kafka_addr(),
         broker.grpc_addr(),
         broker.http_addr(),
+        broker.registry_addr(),
     );
     announce(&[entry], &config)?;
     broker.wait().await;
@@ -69,8 +76,9 @@ pub(super) fn describe(
     kafka: Option<SocketAddr>,
     grpc: SocketAddr,
     http: SocketAddr,
+    registry: Option<SocketAddr>,
 ) -> Value {
-    json!({"id": id, "kafka": kafka, "grpc": grpc, "http": http})
+    json!({"id": id, "kafka": kafka, "grpc": grpc, "http": http, "registry": registry})
 }
 
 /// Prints the line that tells the parent that the brokers are ready.
@@ -81,10 +89,16 @@ pub(super) fn announce(brokers: &[Value], config: &BrokerConfig) -> Result<(), F
             .filter_map(|broker| broker[listener].as_str())
             .collect()
     };
+    let scheme = if config.tls.kafka == TlsUse::Required {
+        "https"
+    } else {
+        "http"
+    };
     print_line(&json!({
         "kafka": all("kafka").join(","),
         "grpc": all("grpc").join(","),
         "http": all("http").first(),
+        "registry_url": all("registry").first().map(|address| format!("{scheme}://{address}")),
         "data_dir": config.storage.data_dir.to_string_lossy(),
         "pid": std::process::id(),
         "brokers": brokers,

@@ -39,8 +39,9 @@ pub(super) async fn run(
     let program = std::env::current_exe().map_err(failed)?;
     let mut reserved = Vec::new();
     let mut port = || reserve_port(&mut reserved).map_err(failed);
-    let mut addresses = Vec::new();
+    let (mut addresses, mut registries) = (Vec::new(), Vec::new());
     for _ in 0..count {
+        registries.push(port()?);
         addresses.push(BrokerAddresses {
             grpc: port()?,
             peer: port()?,
@@ -53,11 +54,17 @@ pub(super) async fn run(
         flags,
         ..ClusterOptions::new(&program, &config.storage.data_dir, count)
     };
-    let mut cluster = Cluster::start_all(&program, options.plan_at(&addresses))?;
+    let mut specs = options.plan_at(&addresses);
+    for (spec, address) in specs.iter_mut().zip(&registries) {
+        spec.flags
+            .push(format!("--set=kafka.registry_listen={address}"));
+    }
+    let mut cluster = Cluster::start_all(&program, specs)?;
     wait_ready(&mut cluster, &config).await?;
     let brokers: Vec<_> = (1..)
         .zip(&addresses)
-        .map(|(id, at)| describe(id, at.kafka, at.grpc, at.http))
+        .zip(registries)
+        .map(|((id, at), registry)| describe(id, at.kafka, at.grpc, at.http, Some(registry)))
         .collect();
     announce(&brokers, &config)?;
     let mut commands = read_commands().map_err(failed)?;

@@ -436,3 +436,59 @@ fn a_queue_needs_permissions_for_its_group_its_topic_and_its_dead_letters() {
         );
     }
 }
+
+#[cfg(feature = "registry")]
+#[test]
+fn subjects_inherit_the_acls_of_their_topics() {
+    let dir = tempfile::tempdir().unwrap();
+    let (certs, audit) = (certificates(dir.path()), dir.path().join("audit.jsonl"));
+    let trail = format!("--set=access.audit_file={}", audit.display());
+    let broker = Broker::start_in(secured(&certs, &[("GRPC", "required")]), &[&trail]);
+    let run_as = |user, line: &str, input: &str| {
+        let identity = ClientIdentity {
+            certificates: &certs,
+            user: Some(user),
+        };
+        identity.run(&broker, &Vec::from_iter(line.split(' ')), input)
+    };
+    let admin = |line| run_as(("admin", ""), line, "\"long\"").ok();
+    let created = admin("user create ann -o json").json();
+    let ann = |line, input| run_as(("ann", created["password"].as_str().unwrap()), line, input);
+    admin("acl add ann read,write topic:t subject:shared*");
+    admin("acl add ann write subject:t-key --deny");
+    admin("topic create t -p 1 --config schema.validation.value=content");
+    ann("registry enable", "").fails(1, &["PERMISSION_DENIED"]);
+    admin("registry enable");
+    admin("schema register secret - --type avro");
+
+    ann("schema register t-value - --type avro", "\"int\"").ok();
+    ann("schema register shared/a - --type avro", "\"int\"").ok();
+    ann("schema check t-value - --type avro", "\"string\"").fails(3, &["incompatible"]);
+    for denied in [
+        "schema register t-key - --type avro",
+        "schema get --id 1",
+        "schema delete t-value --yes",
+        "schema compatibility t-value --set none",
+    ] {
+        assert!(
+            !ann(denied, "\"int\"")
+                .fails(1, &["40301"])
+                .err
+                .contains("secret")
+        );
+    }
+    assert_eq!(ann("schema list -o jsonl", "").ok().json_lines().len(), 2);
+    ann("produce t --encode", "5\n\"x\"\n").fails(1, &["line 2", "expected int"]);
+    assert_eq!(ann("consume t -e --decode", "").ok().out, "5\n");
+    wait_for("the audit lines", || {
+        let trail = std::fs::read_to_string(&audit).ok()?;
+        let has = |parts: [&str; 2]| {
+            trail
+                .lines()
+                .any(|line| parts.iter().all(|part| line.contains(part)))
+        };
+        (has(["POST /subjects/t-value/versions", "id=2"])
+            && has(["DELETE /subjects/t-value", "failed"]))
+        .then_some(())
+    });
+}

@@ -46,6 +46,7 @@ impl Embedded {
         (config.listen.grpc, config.listen.http) = (any_port, any_port);
         config.listen.kafka = Maybe(Some(any_port));
         config.listen.kafka_external = Maybe(Some(any_port));
+        config.kafka.registry_listen = Maybe(Some(any_port));
         let named = format!("THIRD://{}", BrokerAddresses::free().unwrap().grpc);
         config.kafka.listeners = timberline_broker::config::Setting::from_text(&named).unwrap();
         config.listen.peer = BrokerAddresses::free().unwrap().grpc;
@@ -159,6 +160,7 @@ fn every_task_is_documented_and_its_failure_is_reported_everywhere() {
         embedded.assert_reported(&name, &cause);
         embedded.broker.inject_task_failure(&name, None);
     }
+    embedded.run(&["registry", "enable"]).ok();
     // These wait for a timer of their own.
     let slow = ["hanging-transactions", "segment-scan"];
     wait_for("all tasks to work", || {

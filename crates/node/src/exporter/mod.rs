@@ -24,6 +24,7 @@ use crate::base::config::BrokerConfig;
 use crate::groups::GroupCoordinators;
 use crate::groups::lag::GroupLagMonitor;
 use crate::queues::Queues;
+use crate::registry::Registry;
 use crate::replication::partition::Budget;
 use crate::replication::replicas::LocalReplicas;
 use crate::transactions::Transactions;
@@ -50,6 +51,7 @@ pub(crate) struct Exporter {
     transactions: Arc<Transactions>,
     queues: Arc<Queues>,
     backup: Arc<Backup>,
+    registry: Arc<Registry>,
     /// Consumer group metrics.
     pub(crate) group_lag: Arc<GroupLagMonitor>,
     renderer: Renderer,
@@ -95,6 +97,7 @@ impl Exporter {
         transactions: &Arc<Transactions>,
         queues: &Arc<Queues>,
         backup: &Arc<Backup>,
+        registry: &Arc<Registry>,
     ) -> Arc<Exporter> {
         Arc::new(Exporter {
             config: Arc::clone(config),
@@ -106,6 +109,7 @@ impl Exporter {
             transactions: Arc::clone(transactions),
             queues: Arc::clone(queues),
             backup: Arc::clone(backup),
+            registry: Arc::clone(registry),
             group_lag: GroupLagMonitor::new(config, coordinators),
             renderer: Renderer::default(),
         })

@@ -25,6 +25,7 @@ use crate::coordinator::Host;
 use crate::exporter::{Exporter, MetricsPage};
 use crate::groups::GroupCoordinators;
 use crate::queues::Queues;
+use crate::registry::Registry;
 use crate::replication::leadership::Topology;
 use crate::replication::metadata::frontend::Frontend;
 use crate::replication::partition::Budget;
@@ -69,6 +70,7 @@ pub struct Node {
     pub(crate) transactions: Arc<Transactions>,
     pub(crate) queues: Arc<Queues>,
     pub(crate) backup: Arc<Backup>,
+    pub(crate) registry: Arc<Registry>,
     pub(crate) exporter: Arc<Exporter>,
     pub(crate) activity: ClientActivity,
 }

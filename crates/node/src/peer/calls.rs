@@ -106,6 +106,12 @@ peer_calls! {
     RESERVE_WORKER ReserveWorker "internal.ReserveWorker": pb::ReserveWorker => pb::WorkerReservation;
     /// Appends a batch to a dead-letter topic.
     APPEND_DEAD_LETTERS AppendDeadLetters "internal.AppendDeadLetters": pb::AppendDeadLetters => ();
+    /// Creates the default topic of the schema registry.
+    #[cfg_attr(not(feature = "registry"), expect(dead_code))]
+    CREATE_REGISTRY CreateRegistry "internal.CreateRegistry": () => ();
+    /// Reads the schema registry's topic at its leader.
+    #[cfg_attr(not(feature = "registry"), expect(dead_code))]
+    READ_SCHEMAS ReadSchemas "internal.ReadSchemas": pb::ReadSchemasRequest => pb::ReadSchemasResponse;
 }
 
 // Client calls that brokers also make. The session layer handles them.

@@ -9,6 +9,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::{detail, internal as pb};
 use timberline_state::metadata::plan::{self, PERSISTED_GENERATIONS_LEVEL};
 use timberline_state::metadata::table::Boot;
+use timberline_state::topic::schemas::DEFAULT_TOPIC;
 use timberline_storage::{RaftLog, ReplicaId, chain_seed};
 use uuid::Uuid;
 
@@ -29,6 +30,7 @@ use crate::node::canary;
 use crate::peer::calls::{Inbound, Text};
 use crate::peer::{Hello, NO_CLUSTER_YET, PeerHandler, PeerInfo, Peers, ShardHeartbeats};
 use crate::queues::{QUEUES_TOPIC, leader};
+use crate::registry;
 use crate::replication::leadership::Topology;
 use crate::replication::partition::{METADATA_REPLICA, metadata_tag};
 use crate::replication::positions;
@@ -152,6 +154,14 @@ impl PeerCalls {
             Inbound::AppendDeadLetters(request, encode) => {
                 leader::append(&node.host, request).await.map(encode)
             }
+            Inbound::CreateRegistry((), encode) => {
+                registry::topic::create(&node.controller, DEFAULT_TOPIC)
+                    .await
+                    .map(encode)
+            }
+            Inbound::ReadSchemas(request, encode) => registry::topic::read(&node.replicas, request)
+                .await
+                .map(encode),
             Inbound::CreateCanary((), encode) => {
                 canary::create_or_grow(&node.controller).await.map(encode)
             }

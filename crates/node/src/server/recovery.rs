@@ -40,6 +40,7 @@ use crate::groups::GroupCoordinators;
 use crate::node::{FORWARDED_POLLS_MAX, Node};
 use crate::peer::{PeerHandler, PeerIdentity, Peers, VERSION_MAX};
 use crate::queues::Queues;
+use crate::registry::Registry;
 use crate::replication::handover::Handover;
 use crate::replication::leadership::Topology;
 use crate::replication::metadata::backend::{Backend, Joining, ReplicaHost};
@@ -433,6 +434,7 @@ impl BaseComponents {
         let transactions = Transactions::new(&host, &config, &coordinators);
         let access = Arc::new(AccessControl::new(&config, lifecycle)?);
         let queues = Queues::new(&config, &host, &access);
+        let registry = Registry::new(&host, &config);
         let node = Arc::new(Node {
             access,
             topology: Arc::clone(&self.topology),
@@ -457,7 +459,9 @@ impl BaseComponents {
                 &transactions,
                 &queues,
                 &backup,
+                &registry,
             ),
+            registry,
             config,
             metadata,
             controller,

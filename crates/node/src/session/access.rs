@@ -18,6 +18,7 @@ use timberline_state::topic::name::{CANARY, is_internal};
 use super::Session;
 use crate::base::activity::Denial;
 use crate::base::config::Maybe;
+use crate::registry::SubjectAcls;
 use crate::replication::partition::TopicHandle;
 
 /// The target of an operation.
@@ -35,6 +36,28 @@ pub enum Resource<'a> {
     Group(&'a str),
     /// A transactional ID.
     TransactionalId(&'a str),
+    /// A subject of the schema registry.
+    Subject(&'a str),
+}
+
+impl SubjectAcls for Session {
+    fn are_enforced(&self) -> bool {
+        self.node.access.is_enforced() && !self.caller.is_broker
+    }
+
+    fn permits(&self, operation: Operation, subject: Option<&str>) -> bool {
+        let (resource, name) = subject.map_or((AclResource::Cluster, CLUSTER), |name| {
+            (AclResource::Subject, name)
+        });
+        self.is_granted(operation, resource, name)
+    }
+
+    fn require(&self, operation: Operation, subject: Option<&str>) -> Result<(), ApiError> {
+        self.allow(
+            operation,
+            subject.map_or(Resource::Cluster, Resource::Subject),
+        )
+    }
 }
 
 impl Session {
@@ -72,6 +95,7 @@ impl Session {
             Resource::Visible => return Ok(()),
             Resource::Cluster => (AclResource::Cluster, CLUSTER),
             Resource::Topic(name) => (AclResource::Topic, name),
+            Resource::Subject(name) => (AclResource::Subject, name),
             Resource::Group(name) => (AclResource::Group, name),
             Resource::TransactionalId(name) => (AclResource::TransactionalId, name),
             Resource::Named(reference) => match reference.and_then(|entry| entry.r#ref.as_ref()) {
@@ -154,6 +178,7 @@ impl Session {
             Resource::Visible => true,
             Resource::Cluster => self.is_allowed(operation, AclResource::Cluster, CLUSTER),
             Resource::Topic(name) => self.is_allowed(operation, AclResource::Topic, name),
+            Resource::Subject(name) => self.is_allowed(operation, AclResource::Subject, name),
             Resource::Group(name) => self.is_allowed(operation, AclResource::Group, name),
             Resource::TransactionalId(name) => {
                 self.is_allowed(operation, AclResource::TransactionalId, name)
@@ -166,10 +191,11 @@ impl Session {
     }
 
     fn is_allowed(&self, operation: Operation, resource: AclResource, name: &str) -> bool {
+        !self.are_enforced() || self.is_granted(operation, resource, name)
+    }
+
+    fn is_granted(&self, operation: Operation, resource: AclResource, name: &str) -> bool {
         let control = &self.node.access;
-        if !control.is_enforced() || self.caller.is_broker {
-            return true;
-        }
         let acls = self.node.metadata.acls();
         let Some(user) = self
             .caller
@@ -402,7 +428,7 @@ fn literal_prefix(pattern: &str) -> String {
 }
 
 /// Only the broker writes internal topics, except the canary's, which is written through the client
-/// API.
+/// API. The same holds for the topic that the schema registry owns.
 fn check_internal(operation: Operation, topic: &TopicHandle) -> Result<(), ApiError> {
     let changes = match operation {
         Operation::Write => topic.name != CANARY,
@@ -413,6 +439,7 @@ fn check_internal(operation: Operation, topic: &TopicHandle) -> Result<(), ApiEr
             "topic",
             format!("`{}` is internal: only the broker writes it", topic.name),
         )),
+        false if changes => (topic.config.load().schemas).check_not_owned(&topic.name),
         false => Ok(()),
     }
 }

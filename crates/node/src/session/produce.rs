@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::Either;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::{Batch, Limits, TimestampType};
 use timberline_replica::WriteOptions;
 use timberline_state::topic::config::TopicConfig;
 use tokio::sync::oneshot;
 
-use super::{Operation, Session};
+use super::{Operation, Retry, Session};
 use crate::base::api_errors;
 use crate::base::config::BrokerConfig;
 use crate::node::Node;
@@ -65,6 +66,8 @@ impl ProduceMode {
 
 impl Session {
     /// Submits a client's batch. On `Ok`, the result is delivered later to the given destination.
+    /// If the topic validates schemas, the batch is submitted by the returned future instead, which
+    /// must complete before the client's next batch.
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `NOT_LEADER`, `NO_LEADER`, `OVERLOADED`; for an
@@ -77,7 +80,7 @@ impl Session {
         batch: Bytes,
         mode: ProduceMode,
         reply_to: ReplyTo<'_>,
-    ) -> Result<(), ApiError> {
+    ) -> Result<Option<Retry<()>>, ApiError> {
         let node = &self.node;
         let arrived = node.tracing.arrived();
         let topic = self.topic_by_id(Operation::Write, topic_id)?;
@@ -93,8 +96,27 @@ impl Session {
             }
             (led, _) => led?,
         };
-        let batch = check_batch(node, &topic.config.load(), batch, mode)?;
-        submit(node, arrived, &topic, &partition, (batch, mode), reply_to)
+        let config = topic.config.load();
+        let batch = check_batch(node, &config, batch, mode)?;
+        if !config.schemas.validates() {
+            return submit(node, arrived, &topic, &partition, (batch, mode), reply_to)
+                .map(|()| None);
+        }
+        let node = Arc::clone(node);
+        let destination = match reply_to {
+            ReplyTo::Stream(sink, number) => Either::Left((Arc::clone(sink), number)),
+            ReplyTo::Call(sender) => Either::Right(sender),
+        };
+        Ok(Some(Box::pin(async move {
+            node.registry
+                .validate_batch(&topic, &partition, &batch)
+                .await?;
+            let reply_to = match destination {
+                Either::Left((ref sink, number)) => ReplyTo::Stream(sink, number),
+                Either::Right(sender) => ReplyTo::Call(sender),
+            };
+            submit(&node, arrived, &topic, &partition, (batch, mode), reply_to)
+        })))
     }
 }
 

@@ -23,6 +23,7 @@ const FILES: &[&str] = &[
     "timberline/v1/tier.proto",
     "timberline/v1/backup.proto",
     "timberline/v1/queue.proto",
+    "timberline/v1/registry.proto",
     "timberline/internal/v1/backup.proto",
     "timberline/internal/v1/compaction.proto",
     "timberline/internal/v1/console.proto",
@@ -30,6 +31,7 @@ const FILES: &[&str] = &[
     "timberline/internal/v1/metadata.proto",
     "timberline/internal/v1/peer.proto",
     "timberline/internal/v1/queues.proto",
+    "timberline/internal/v1/registry.proto",
     "timberline/internal/v1/store.proto",
     "timberline/internal/v1/transactions.proto",
 ];

@@ -90,9 +90,24 @@ impl AclIndex {
         &self.access
     }
 
-    /// Authorizes a request. Create permission on the cluster covers every topic.
+    /// Authorizes a request. Create permission on the cluster covers every topic. The subjects
+    /// `T-key` and `T-value` also have the ACLs of topic `T`.
     pub fn decide(&self, request: &AccessRequest<'_>) -> Decision<'_> {
         let decision = self.decide_for_resource(request);
+        if request.resource == AclResource::Subject
+            && let Some((name, "key" | "value")) = request.name.rsplit_once('-')
+        {
+            let resource = AclResource::Topic;
+            let inherited = self.decide_for_resource(&AccessRequest {
+                resource,
+                name,
+                ..*request
+            });
+            return match (decision, inherited) {
+                (Decision::Denied(None), _) | (_, Decision::Denied(Some(_))) => inherited,
+                _ => decision,
+            };
+        }
         let is_new_topic =
             request.operation == AclOperation::Create && request.resource == AclResource::Topic;
         if decision.is_allowed() || !is_new_topic {

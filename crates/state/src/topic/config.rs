@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use timberline_proto::error::{ApiError, Reason};
 
+use super::schemas::{self, SchemaSettings};
 use crate::nearest;
 
 /// Maximum length of a configuration value, in bytes.
@@ -49,6 +50,7 @@ pub struct TopicConfig {
     /// Set if `cleanup.policy` includes `compact`.
     pub compaction: Option<CompactionSettings>,
     pub tiering: TierSettings,
+    pub schemas: SchemaSettings,
 }
 
 /// A topic's tiered storage settings.
@@ -151,7 +153,9 @@ impl Key {
 
     /// Whether the default is worth showing for a topic that does not set the key.
     pub fn shows_default(&self) -> bool {
-        !WITHOUT_EFFECT.contains(&self.name) && !TIMESTAMP_LIMITS.contains(&self.name)
+        !WITHOUT_EFFECT.contains(&self.name)
+            && !TIMESTAMP_LIMITS.contains(&self.name)
+            && !schemas::KEYS.contains(&self.name)
     }
 }
 
@@ -426,6 +430,24 @@ pub const KEYS: &[Key] = &[
         check: |text, _| integer(text, -1, i64::MAX).map(drop),
     },
     Key {
+        name: schemas::STRATEGY,
+        documentation: "The subject under which a validated record's schema must be registered. topic: TOPIC-key or TOPIC-value. record: the full name of the record type. topic-record: TOPIC-NAME.",
+        default: |_| "topic".to_owned(),
+        check: |text, _| one_of(text, &["topic", "record", "topic-record"], &[]),
+    },
+    Key {
+        name: schemas::VALIDATE_KEY,
+        documentation: "As schema.validation.value, for keys.",
+        default: |_| "none".to_owned(),
+        check: |text, _| one_of(text, &["none", "id", "content"], &[]),
+    },
+    Key {
+        name: schemas::VALIDATE_VALUE,
+        documentation: "none: values are not checked. id: a value must name a schema of its subject in the schema registry. content: it must also match that schema.",
+        default: |_| "none".to_owned(),
+        check: |text, _| one_of(text, &["none", "id", "content"], &[]),
+    },
+    Key {
         name: "segment.bytes",
         documentation: "Maximum segment size in bytes.",
         default: |defaults| defaults.segment_bytes.to_string(),
@@ -573,6 +595,7 @@ impl TopicConfig {
         };
         TopicConfig {
             compaction,
+            schemas: SchemaSettings::of(explicit),
             timestamp_before_ms: timestamp_limit(TIMESTAMP_BEFORE),
             timestamp_after_ms: timestamp_limit(TIMESTAMP_AFTER),
             tiering: TierSettings {

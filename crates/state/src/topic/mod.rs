@@ -2,4 +2,5 @@
 
 pub mod config;
 pub mod name;
+pub mod schemas;
 pub mod tiering;

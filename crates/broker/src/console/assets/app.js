@@ -10,6 +10,7 @@ import * as topic from "./topic.js";
 import * as groups from "./groups.js";
 import * as queues from "./queues.js";
 import * as brokers from "./brokers.js";
+import * as schemas from "./schemas.js";
 import * as transactions from "./transactions.js";
 
 const NAV = [
@@ -20,6 +21,7 @@ const NAV = [
   ["queues", "Queues"],
   ["brokers", "Brokers"],
   ["transactions", "Transactions"],
+  ["schemas", "Schemas"],
 ];
 
 const PAGES = {
@@ -30,6 +32,7 @@ const PAGES = {
   queues: [queues, { title: queues.titleOne, render: queues.renderOne }],
   brokers: [brokers, { title: brokers.titleOne, render: brokers.renderOne }],
   transactions: [transactions],
+  schemas: [schemas.subjects, schemas.subject],
 };
 
 const main = document.getElementById("main");
@@ -144,7 +147,19 @@ function silent(ms) {
 
 function watch() {
   live?.close();
-  live = new Live(apiPath(), told);
+  live = route.page.load ? loadOnce() : new Live(apiPath(), told);
+}
+
+// Loads a page that has no live updates.
+function loadOnce() {
+  let isCurrent = true;
+  const finish = (name) => (data) => {
+    if (!isCurrent) return;
+    told(name, data);
+    show(pulse, `loaded at ${new Date().toLocaleTimeString()}`);
+  };
+  route.page.load(context, route.one).then(finish("page"), finish("failed"));
+  return { close: () => (isCurrent = false) };
 }
 
 function go() {

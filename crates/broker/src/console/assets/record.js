@@ -13,8 +13,9 @@ export function stateBadge(record) {
   return record.state === "open" && h("span", { class: "badge warn", title: "The record's transaction is still open" }, "open");
 }
 
-// Splits off a schema registry's prefix: a zero byte and a 32-bit schema ID. Only JSON after it is certain enough.
+// Without a decoded form, splits off a schema registry's prefix: a zero byte and a 32-bit schema ID. Only JSON after it is certain enough.
 function content(part) {
+  if (part.decoded) return { text: part.decoded.json, kind: "text", schema: part.decoded.schema_id };
   const plain = { text: part.text ?? part.hex, kind: part.hex === undefined ? "text" : "hex" };
   if (!plain.text.startsWith(part.hex === undefined ? "\0" : "00")) return plain;
   const raw = part.hex === undefined ? new TextEncoder().encode(part.text) : Uint8Array.from(part.hex.match(/../g), (byte) => parseInt(byte, 16));
@@ -23,17 +24,19 @@ function content(part) {
 }
 
 const schemaBadge = (schema) => schema !== undefined && h("span", { class: "badge" }, `schema ${schema}`);
+const decodingError = (part) => part.decoding_error && h("div", { class: "quiet explanation" }, `Not decoded: ${part.decoding_error}`);
 
 export function preview(part) {
   if (part === null) return h("span", { class: "null" }, "null");
   const { text, kind, schema } = content(part);
   const shown = part.text === undefined ? part.hex.length / 2 : new Blob([part.text]).size;
   return [h("div", { class: "bytes" }, h("span", { class: kind }, text)), schemaBadge(schema),
-    part.cut && h("span", { class: "badge" }, `first ${bytes(shown)} of ${bytes(part.size)}`)];
+    (part.decoded ?? part).cut && h("span", { class: "badge" }, part.decoded ? "truncated" : `first ${bytes(shown)} of ${bytes(part.size)}`),
+    decodingError(part)];
 }
 
 // Indents valid JSON token by token. Serializing the parsed value would round large numbers and drop duplicate keys.
-function indented(text) {
+export function indented(text) {
   try {
     if (typeof JSON.parse(text) !== "object") return text;
   } catch {
@@ -55,7 +58,9 @@ function section(name, part) {
   return h("section", null,
     h("h3", null, name, h("span", { class: "quiet" }, ` ${bytes(part.size)}${kind === "hex" ? ", not UTF-8" : ""}`), schemaBadge(schema)),
     h("pre", { class: kind }, kind === "hex" ? text.replace(/(..)/g, "$1 ") : indented(text)),
-    part.cut && h("p", { class: "quiet" }, `Showing the first ${bytes(WHOLE_BYTES)} of ${bytes(part.size)}. Use the export or timberline consume for the full value.`));
+    decodingError(part),
+    part.decoded?.cut && h("p", { class: "quiet" }, "The JSON is truncated. Use timberline consume --decode for the full value."),
+    !part.decoded && part.cut && h("p", { class: "quiet" }, `Showing the first ${bytes(WHOLE_BYTES)} of ${bytes(part.size)}. Use the export or timberline consume for the full value.`));
 }
 
 export async function openRecord(topic, row, context) {

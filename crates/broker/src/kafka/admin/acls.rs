@@ -3,7 +3,7 @@
 use timberline_kafka::Code;
 use timberline_kafka::messages::{create_acls, delete_acls, describe_acls};
 use timberline_proto::error::ApiError;
-use timberline_proto::v1::{Acl, AclPattern, AlterAclsRequest, ListAclsRequest};
+use timberline_proto::v1::{Acl, AclPattern, AclResource, AlterAclsRequest, ListAclsRequest};
 
 use crate::config::AccessMode;
 use crate::kafka::response::HandlerResult;
@@ -69,7 +69,10 @@ impl Filter<'_> {
 }
 
 async fn all(client: &Client) -> Result<Vec<Acl>, ApiError> {
-    Ok(client.session.call(ListAclsRequest {}).await?.acls)
+    let mut acls = client.session.call(ListAclsRequest {}).await?.acls;
+    // Kafka's protocol cannot express these.
+    acls.retain(|acl| acl.resource() != AclResource::Subject);
+    Ok(acls)
 }
 
 async fn alter(client: &Client, add: Vec<Acl>, remove: Vec<Acl>) -> Result<(), ApiError> {
@@ -156,6 +159,9 @@ fn read(entry: create_acls::AclCreation) -> Result<Acl, ApiError> {
             "a principal must be `User:` followed by a name",
         );
     };
+    if i32::from(entry.resource_type) == i32::from(AclResource::Subject) {
+        return invalid("resource", "`resource` is unknown");
+    }
     let deny = match entry.permission_type {
         ALLOW => false,
         DENY => true,

@@ -168,6 +168,7 @@ async fn generate_activity(cluster: &Cluster) -> Consumer {
     )];
     let admin = crate::cluster::queues::connect(cluster).await.admin();
     admin.alter_queue_config("q", &settings).await.unwrap();
+    admin.enable_registry("_schemas").await.unwrap();
     crate::cluster::queues::receive(cluster.at(1), "q", "t").await;
     Consumer::start(cluster, join_hello("g", &["t"]))
 }
@@ -183,6 +184,7 @@ async fn exactly_the_documented_metrics_are_served() {
     let _consumer = generate_activity(&cluster).await;
     let documented = documented();
     let mut missing: BTreeSet<&String> = documented.keys().collect();
+    missing.retain(|name| cfg!(feature = "registry") || !name.contains("_registry_"));
     until("every metric of the page", async || {
         for member in cluster.up() {
             for page in PAGES {

@@ -434,6 +434,7 @@ fn check(config: &BrokerConfig) -> Result<(), ConfigError> {
     let kafka = [
         ("listen.kafka", listen.kafka.0),
         ("listen.kafka_external", listen.kafka_external.0),
+        ("kafka.registry_listen", config.kafka.registry_listen.0),
     ];
     let kafka = kafka
         .into_iter()

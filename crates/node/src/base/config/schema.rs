@@ -507,6 +507,9 @@ sections! {
         /// What the listeners of `kafka.listeners` advertise, as NAME://HOST:PORT. The default is a
         /// listener's address or, for 0.0.0.0, the local address used to reach the seeds.
         advertised_listeners: NamedAddresses = NamedAddresses::default();
+        /// Address of the schema registry's REST API, conventionally on port 8081. It has the TLS
+        /// mode and the connection limit of the Kafka listeners.
+        registry_listen: Maybe<SocketAddr> = Maybe(None);
         /// Create a missing topic when a client requests it and allows automatic creation.
         auto_create_topics: bool = true;
         /// Default number of partitions for a new topic.

@@ -203,6 +203,13 @@ metrics! {
     BACKUP_FAILURES: Counter "timberline_backup_failed_attempts_total" [] Broker ("1")
         "Attempts of this broker, as the controller, to take a restore point that failed and were repeated.";
     BACKUP_PAUSE: Gauge "timberline_backup_pause_seconds" [] Broker ("1") "How long this broker stopped committing for the last attempt.";
+    REGISTRY_UP: Gauge "timberline_registry_up" [] Broker ("1")
+        "1 if this broker's last read of the schema registry's topic succeeded. Absent without a registry. The other gauges of the registry are absent unless it is 1.";
+    REGISTRY_SUBJECTS: Gauge "timberline_registry_subjects" [] Broker ("1") "Subjects with a version that is not deleted. Every broker reports all of them.";
+    REGISTRY_SCHEMAS: Gauge "timberline_registry_schemas" [] Broker ("1") "Distinct schema IDs.";
+    REGISTRY_BYTES: Gauge "timberline_registry_stored_bytes" [] Broker ("1") "Approximate size of the registry. At 256 MiB, it accepts no more schemas.";
+    REGISTRY_UNSUPPORTED: Gauge "timberline_registry_unsupported_records" [] Broker ("1") "Records of the registry's topic that could not be applied, up to 1,000.";
+    REGISTRY_REJECTED: Counter "timberline_registry_rejected_batches_total" [] Broker ("1") "Batches that failed a topic's schema validation.";
     RESTORE_LOADING: Gauge "timberline_restore_loading_partitions" [] Broker ("1")
         "Restored partitions that this broker leads and that clients cannot use yet. Absent without `tier.url`.";
     RESTORE_PENDING_BYTES: Gauge "timberline_restore_pending_bytes" [] Broker ("1")

@@ -15,6 +15,7 @@ use timberline_storage::{OffsetBounds, RaftLog, remove_aborted};
 use timberline_tier::History;
 
 use crate::base::api_errors;
+use crate::registry::Decoder;
 use crate::replication::partition::Partition;
 use crate::session::{Operation, Session, blocking};
 
@@ -28,6 +29,9 @@ const READ_BYTES: usize = 1 << 20;
 const SCAN_BYTES_MAX: usize = 64 << 20;
 const SCAN_TIME_MAX: Duration = Duration::from_secs(1);
 
+/// The JSON of a key and a value.
+type Decoded = [Option<pb::ConsoleDecoded>; 2];
+
 pub(super) async fn browse(
     session: &Session,
     request: pb::ConsoleBrowseRequest,
@@ -35,7 +39,9 @@ pub(super) async fn browse(
     let topic = session.topic_by_id(Operation::Read, &request.topic_id)?;
     let partition = session.node.replicas.readable(&topic, request.partition)?;
     let ends = partition.authoritative_ends()?;
+    let decoder = Box::pin(session.node.registry.decoder(Arc::new(session.clone()))).await;
     let mut scan = Scan {
+        decoder,
         history: session.node.replicas.tier.lookups().history(&partition),
         partition,
         request,
@@ -47,6 +53,7 @@ pub(super) async fn browse(
 }
 
 struct Scan {
+    decoder: Option<Decoder>,
     history: History,
     partition: Arc<Partition>,
     request: pb::ConsoleBrowseRequest,
@@ -141,10 +148,26 @@ impl Scan {
                     if record.offset >= to || !last && found.len() >= limit {
                         return Ok((found, record.offset.clamp(from, to)));
                     }
-                    self.scanned += i64::from(record.offset >= from);
-                    if record.offset >= from && self.matches(&record) {
-                        let record =
-                            truncate_record(record, self.request.prefix_bytes.max(0) as usize);
+                    if record.offset < from {
+                        continue;
+                    }
+                    // Decoding one batch may take long.
+                    if self.decoder.is_some()
+                        && record.offset > from.max(header.base_offset)
+                        && self.scanned > 0
+                        && self.is_exhausted()
+                    {
+                        return Ok((found, record.offset));
+                    }
+                    self.scanned += 1;
+                    let decoded = (self.decoder.as_ref())
+                        .map_or([None, None], |decoder| decoder.decode(&record));
+                    if self.matches(&record, &decoded) {
+                        let record = truncate_record(
+                            record,
+                            decoded,
+                            self.request.prefix_bytes.max(0) as usize,
+                        );
                         found.push(pb::ConsoleRecord {
                             aborted,
                             open,
@@ -158,7 +181,7 @@ impl Scan {
         Ok((found, cursor.offset().min(to)))
     }
 
-    fn matches(&self, record: &Record) -> bool {
+    fn matches(&self, record: &Record, [key, value]: &Decoded) -> bool {
         let contains = |bytes: Option<&Bytes>, text: &str| {
             text.is_empty()
                 || bytes.is_some_and(|bytes| memmem::find(bytes, text.as_bytes()).is_some())
@@ -171,8 +194,14 @@ impl Scan {
                 .is_some_and(|(name, text)| header.key == name && contains(value, text));
             is_pair || contains(Some(&header.key), wanted) || contains(value, wanted)
         };
-        contains(record.key.as_ref(), &self.request.key_contains)
-            && contains(record.value.as_ref(), &self.request.value_contains)
+        let shows = |bytes: &Option<Bytes>, decoded: &Option<pb::ConsoleDecoded>, text: &str| {
+            contains(bytes.as_ref(), text)
+                || decoded
+                    .as_ref()
+                    .is_some_and(|decoded| decoded.json.contains(text))
+        };
+        shows(&record.key, key, &self.request.key_contains)
+            && shows(&record.value, value, &self.request.value_contains)
             && (wanted.is_empty() || record.headers.iter().any(is_wanted))
     }
 }
@@ -206,20 +235,40 @@ fn truncate_bytes(bytes: &Bytes, prefix: usize) -> pb::ConsoleBytes {
         // Copy, because a slice would keep the whole batch alive.
         prefix: Bytes::copy_from_slice(&bytes[..bytes.len().min(prefix)]),
         size: bytes.len() as u64,
+        decoded: None,
     }
 }
 
-fn truncate_record(record: Record, prefix: usize) -> pb::ConsoleRecord {
+fn truncate_part(
+    bytes: Option<&Bytes>,
+    decoded: Option<pb::ConsoleDecoded>,
+    prefix: usize,
+) -> Option<pb::ConsoleBytes> {
+    let decoded = decoded.map(|whole| {
+        let json = (0..=prefix.min(whole.json.len()))
+            .rev()
+            .find_map(|end| whole.json.get(..end))
+            .unwrap_or_default();
+        pb::ConsoleDecoded {
+            truncated: json.len() < whole.json.len(),
+            json: json.to_owned(),
+            ..whole
+        }
+    });
+    Some(pb::ConsoleBytes {
+        decoded,
+        ..truncate_bytes(bytes?, prefix)
+    })
+}
+
+fn truncate_record(record: Record, [key, value]: Decoded, prefix: usize) -> pb::ConsoleRecord {
     let of_header = prefix.min(HEADER_BYTES);
     let headers = record.headers.iter().take(HEADERS_MAX);
     pb::ConsoleRecord {
         offset: record.offset,
         timestamp_ms: record.timestamp,
-        key: record.key.as_ref().map(|key| truncate_bytes(key, prefix)),
-        value: record
-            .value
-            .as_ref()
-            .map(|value| truncate_bytes(value, prefix)),
+        key: truncate_part(record.key.as_ref(), key, prefix),
+        value: truncate_part(record.value.as_ref(), value, prefix),
         headers: headers
             .map(|header| pb::ConsoleHeader {
                 key: Some(truncate_bytes(&header.key, of_header)),

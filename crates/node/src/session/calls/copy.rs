@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use crate::base::api_errors;
 use crate::session::produce::{check_batch, submit};
-use crate::session::{Flow, Operation, ProduceMode, ReplyTo, Session};
+use crate::session::{Flow, Operation, ProduceMode, ReplyTo, Resource, Session};
 
 /// Maximum batches per call.
 const BATCHES_MAX: usize = 4096;
@@ -37,6 +37,10 @@ pub(super) async fn append(
         return Err(ApiError::new(Reason::NotSupported, message));
     }
     let topic = session.topic(Operation::Write, request.topic.as_ref())?;
+    // Copies are not validated, which amounts to turning validation off.
+    if topic.config.load().schemas.validates() {
+        session.allow(Operation::AlterConfigs, Resource::Topic(&topic.name))?;
+    }
     let partition = node.replicas.led_partition(&topic, request.partition)?;
     let check = |batch| {
         check_batch(

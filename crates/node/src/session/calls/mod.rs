@@ -3,7 +3,7 @@
 //! - `topics`, `offsets`, `produce_once`, `copy`, `fetch_once`, `tier`: topics and records.
 //! - `partitions`: replica placement and leadership. `describe`: metadata.
 //! - `brokers`, `operations`, `events`, `backup`: cluster administration.
-//! - `groups`, `transactions`, `queues`: coordinator calls.
+//! - `groups`, `transactions`, `queues`: coordinator calls. `registry`: the schema registry.
 //! - `access`: users, ACLs and quotas. `console`: data for the web console.
 //! - `changes`: how the audit trail describes each call.
 
@@ -23,6 +23,7 @@ mod operations;
 mod partitions;
 mod produce_once;
 pub(super) mod queues;
+mod registry;
 mod tier;
 mod topics;
 mod transactions;
@@ -227,6 +228,10 @@ calls! {
     "AlterQuota" change Audited Alter Cluster, v1::AlterQuotaRequest => v1::AlterQuotaResponse, access::alter_quota;
     "ListQuotas" local Reads Describe Cluster, v1::ListQuotasRequest => v1::ListQuotasResponse, access::list_quotas;
     "ExplainAccess" local Reads Describe Cluster, v1::ExplainAccessRequest => v1::ExplainAccessResponse, access::explain;
+    // The schema registry.
+    "CallRegistry" local Audited Describe Visible, v1::CallRegistryRequest => v1::CallRegistryResponse, registry::call;
+    "DescribeRegistry" local Reads Describe Cluster, v1::DescribeRegistryRequest => v1::RegistryStatus, registry::describe;
+    "AlterRegistry" change Audited Alter Cluster, v1::AlterRegistryRequest => v1::AlterRegistryResponse, registry::alter;
     // Console queries, local or from other brokers.
     "internal.Console.Status" local Reads Describe Cluster, pb::ConsoleStatusRequest => pb::ConsoleStatusResponse, console::status;
     "internal.Console.Replicas" local Reads Describe Cluster, pb::ConsoleReplicasRequest => pb::ConsoleReplicasResponse, console::replicas;

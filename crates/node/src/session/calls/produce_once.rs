@@ -77,6 +77,7 @@ pub(super) async fn produce_once(
     }
     let topic = session.topic(Operation::Write, request.topic.as_ref())?;
     check_keys(node, &topic, &request.records)?;
+    validate(node, &topic, &request.records).await?;
     let stamp = stamp(&request)?;
     let mut results = vec![ProduceOnceResult::default(); request.records.len()];
     let mut by_partition: BTreeMap<i32, Vec<(usize, ProduceRecord)>> = BTreeMap::new();
@@ -304,6 +305,18 @@ fn check_keys(node: &Node, topic: &TopicHandle, records: &[ProduceRecord]) -> Re
         true => Err(api_errors::without_key()),
         false => Ok(()),
     }
+}
+
+/// Applies the topic's schema validation.
+pub(super) async fn validate(
+    node: &Node,
+    topic: &TopicHandle,
+    records: &[ProduceRecord],
+) -> Result<(), ApiError> {
+    if !topic.config.load().schemas.validates() {
+        return Ok(());
+    }
+    Box::pin(node.registry.validate_records(topic, records)).await
 }
 
 /// Checks that the topic accepts a record's key and size, without writing it.

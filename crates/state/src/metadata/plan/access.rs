@@ -5,7 +5,7 @@ use timberline_proto::internal::{self as pb, metadata_command::Command};
 use timberline_proto::v1::{AlterAclsRequest, AlterUserRequest, Quota};
 
 use crate::access::{
-    ACLS_MAX, Acl, QUOTAS_MAX, USERS_MAX, check_credential, check_name, read_quota,
+    ACLS_MAX, Acl, AclResource, QUOTAS_MAX, USERS_MAX, check_credential, check_name, read_quota,
 };
 use crate::metadata::table::Table;
 
@@ -64,6 +64,9 @@ pub fn alter_acls(table: &Table, request: &AlterAclsRequest) -> Result<Command, 
     }
     for acl in &request.add {
         Acl::read(acl)?.check_user()?;
+        if acl.resource() == AclResource::Subject {
+            super::check_registry_level(table, "an ACL for a subject")?;
+        }
     }
     if table.access().acls.len() + request.add.len() > ACLS_MAX {
         return Err(too_many("ACLs", ACLS_MAX));

@@ -8,6 +8,7 @@ use timberline_proto::internal::{self as pb, metadata_command::Command};
 use super::{Bounds, NewTopic, VERIFIED_BACKUP_LEVEL, create_topic, eligible_brokers};
 use crate::metadata::table::{INDEX_UNKNOWN, Table, id_bytes, topic_id};
 use crate::topic::name::{is_internal, is_restored_internal};
+use crate::topic::schemas::{DISABLED, ROLE};
 
 /// Maximum number of pinned points. Each broker keeps their pointers in memory.
 const PINS_MAX: usize = 64;
@@ -99,6 +100,14 @@ pub fn restore_topics(
         }
     }
     for topic in &mut restore.topics {
+        // A single topic may be a copy, beside the registry's own.
+        if restore.cluster.is_none()
+            && !restore.replaces_topics
+            && topic.config.remove(ROLE).is_some()
+        {
+            topic.config.insert(DISABLED.to_owned(), true.to_string());
+        }
+        super::registry::check_topic(table, &topic.config.clone().into_iter().collect(), 1)?;
         if let Some(own) = table
             .topic_named(&topic.name)
             .filter(|_| is_restored_internal(&topic.name))

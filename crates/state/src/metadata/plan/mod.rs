@@ -8,6 +8,7 @@ mod operations;
 mod partitions;
 mod queues;
 mod recover;
+mod registry;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use uuid::Uuid;
 use super::placement::Placement;
 use super::table::{Broker, Table, Topic, id_bytes, topic_id};
 use crate::topic::config::Explicit;
+use crate::topic::schemas::SchemaSettings;
 use crate::topic::{config, name, tiering};
 
 pub use access::{alter_acls, alter_quota, alter_user};
@@ -35,6 +37,7 @@ pub use partitions::{
     MovePartition, begin_balance, finish_reassign, grow, move_partition, new_leader, prefer,
     remove_tombstones, replace, roll_back,
 };
+pub use registry::{check_registry_level, create_registry, registry_topic, set_registry_role};
 pub use timberline_proto::levels::*;
 
 pub use queues::{
@@ -364,6 +367,7 @@ pub fn create_topic(
     }
     let explicit = new.config.clone().into_iter().collect();
     check_tiering(table, &Explicit::new(), &explicit, bounds)?;
+    registry::check_topic(table, &explicit, partitions as usize)?;
     Ok(Command::CreateTopic(pb::CreateTopic {
         name: new.name.to_owned(),
         topic_id: id_bytes(new.id),
@@ -439,7 +443,7 @@ fn check_not_internal(topic: &Topic) -> Result<(), ApiError> {
             "topic",
             format!("`{}` is internal and managed by the broker", topic.name),
         )),
-        false => Ok(()),
+        false => SchemaSettings::of(&topic.config).check_not_owned(&topic.name),
     }
 }
 
@@ -448,6 +452,7 @@ fn check_not_internal(topic: &Topic) -> Result<(), ApiError> {
 /// # Errors
 /// `INVALID_ARGUMENT` for an internal topic.
 pub fn delete_topic(topic: &Topic) -> Result<Command, ApiError> {
+    registry::check_deletable(topic)?;
     check_not_internal(topic)?;
     Ok(Command::DeleteTopic(pb::DeleteTopic {
         topic_id: id_bytes(topic.id),
@@ -508,6 +513,7 @@ pub fn more_partitions(
             format!("the topic has {existing} partitions; partitions only grow"),
         ));
     }
+    registry::check_topic(table, &topic.config, total)?;
     let factor = topic.min_replica_count().max(1);
     let brokers = eligible_brokers(table);
     if factor > brokers {
@@ -562,6 +568,7 @@ pub fn alter_config(
     after.retain(|key, _| !unset.contains(key));
     after.extend(set.clone());
     check_tiering(table, &topic.config, &after, bounds)?;
+    registry::check_topic(table, &after, topic.partitions.len())?;
     queues::check_dead_letters_kept(table, topic, &after)?;
     Ok(Command::AlterTopicConfig(pb::AlterTopicConfig {
         topic_id: id_bytes(topic.id),

@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::named;
 use crate::queues::leader::{KEY_BYTES_MAX, Origin};
 use crate::replication::positions::{PositionQuery, fetch_positions};
-use crate::session::calls::produce_once::check_record;
+use crate::session::calls::produce_once::{check_record, validate};
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::{Operation, Session};
 
@@ -105,7 +105,7 @@ async fn reopen_all(
 }
 
 /// The record to append in place of a missing original, or the reason why there is none.
-fn replacement(
+async fn replacement(
     session: &Session,
     queue: &v1::DescribeQueueResponse,
     (letter, origin, _): &Letter,
@@ -121,8 +121,12 @@ fn replacement(
     });
     let topic = topic.ok_or("the queue does not read that topic")?;
     // Otherwise every attempt would fail, after appending the page's other records again.
-    check_record(&session.node, &topic, &record)
-        .map_err(|error| format!("the topic does not accept the copy: {}", error.message))?;
+    let refused =
+        |error: ApiError| format!("the topic does not accept the copy: {}", error.message);
+    check_record(&session.node, &topic, &record).map_err(refused)?;
+    validate(&session.node, &topic, std::slice::from_ref(&record))
+        .await
+        .map_err(refused)?;
     Ok(v1::ProduceOnceRequest {
         topic: Some(named(&topic.name)),
         partition: topic
@@ -149,9 +153,7 @@ async fn republish(
             None => merged.push(request),
         }
     }
-    for request in &merged {
-        session.topic(Operation::Write, request.topic.as_ref())?;
-    }
+
     for request in merged {
         let results = session.call(request).await?.results;
         if let Some(error) = results.iter().find_map(|result| result.error.as_ref()) {
@@ -300,7 +302,7 @@ impl Page {
 
     /// Ends the page before the first missing original that stops the redrive. Returns the records
     /// that replace the earlier ones.
-    fn replace_missing(
+    async fn replace_missing(
         &mut self,
         session: &Session,
         missing: &BTreeSet<i64>,
@@ -312,14 +314,17 @@ impl Page {
             .iter()
             .filter(|letter| missing.contains(&letter.0.offset))
         {
-            let cause = match (policy, replacement(session, &self.queue, letter)) {
-                (MissingOriginal::Skip, _) => continue,
-                (MissingOriginal::Stop, _) => String::new(),
-                (MissingOriginal::Republish, Err(cause)) => format!(", and {cause}"),
-                (MissingOriginal::Republish, Ok(request)) => {
-                    replacements.push(request);
-                    continue;
-                }
+            let cause = match policy {
+                MissingOriginal::Skip => continue,
+                MissingOriginal::Stop => String::new(),
+                MissingOriginal::Republish => match replacement(session, &self.queue, letter).await
+                {
+                    Err(cause) => format!(", and {cause}"),
+                    Ok(request) => {
+                        replacements.push(request);
+                        continue;
+                    }
+                },
             };
             let (record, origin, offset) = letter;
             let topic: String = origin.topic.chars().take(249).collect();
@@ -377,7 +382,9 @@ async fn redrive_page(
         return Ok(page.response);
     }
     let (missing, _) = reopen_all(session, &page.queue, &page.selected, true).await?;
-    let replacements = page.replace_missing(session, &missing, request.missing());
+    let replacements = page
+        .replace_missing(session, &missing, request.missing())
+        .await;
     let position = page.position()?;
     lease(session, &request.group_id, lease_id, Action::Renew).await?;
     // This can fail permanently, so it precedes the reopening, which every attempt would repeat.

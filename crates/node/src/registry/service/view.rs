@@ -1,0 +1,128 @@
+//! This broker's copy of the registry's state.
+
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::internal::ReadSchemasResponse;
+use timberline_record::{Batch, Limits};
+use timberline_registry::{Record, State};
+use timberline_state::metadata::plan::TERM_STRIDE;
+use uuid::Uuid;
+
+/// After an unclean recovery, records may still have IDs that the log has lost.
+const IDS_SKIPPED: i32 = 100_000;
+
+#[derive(Default)]
+pub(super) struct View {
+    pub(super) state: State,
+    /// Without a topic, the state is empty.
+    pub(super) topic: Option<Uuid>,
+    /// The last read, without its batches.
+    pub(super) position: ReadSchemasResponse,
+    /// Whether the replay has yet to reach the end of the log for the first time.
+    pub(super) is_loading: bool,
+    /// The term in which IDs were last reserved.
+    reserved_in: u64,
+}
+
+impl View {
+    pub(super) fn empty(topic: Option<Uuid>) -> View {
+        View {
+            topic,
+            is_loading: topic.is_some(),
+            ..View::default()
+        }
+    }
+
+    pub(super) fn check_complete(&self, topic: Option<Uuid>) -> Result<(), ApiError> {
+        match self.topic == topic && !self.is_loading {
+            true => Ok(()),
+            false => Err(ApiError::new(
+                Reason::NoLeader,
+                "this broker is loading the schemas",
+            )),
+        }
+    }
+
+    /// The records that must precede the owner's next change.
+    pub(super) fn reservation(&self) -> Vec<Record> {
+        let was_recovered = self.position.term >= self.reserved_in + TERM_STRIDE / 2;
+        self.state
+            .reservation(if was_recovered { IDS_SKIPPED } else { 0 })
+    }
+
+    /// Whether the log may have lost records that were applied, or tombstones that were not.
+    fn has_diverged(&self, read: &ReadSchemasResponse) -> bool {
+        let last = &self.position;
+        let was_recovered =
+            read.term >= last.term + TERM_STRIDE / 2 || read.end_offset < last.next_offset;
+        let was_compacted = read.compacted_below > last.compacted_below.max(last.next_offset);
+        last.next_offset > 0 && (was_recovered || was_compacted || read.log_start > last.log_start)
+    }
+
+    /// Applies the read that continues this view, or starts over. Returns whether that was the end.
+    pub(super) fn apply(
+        &mut self,
+        mut read: ReadSchemasResponse,
+    ) -> Result<bool, timberline_record::Error> {
+        if self.has_diverged(&read) {
+            *self = View::empty(self.topic);
+            return Ok(false);
+        }
+        for batch in std::mem::take(&mut read.batches) {
+            let batch = Batch::parse(batch)?;
+            batch.verify_crc()?;
+
+            if batch.header().is_control() {
+                continue;
+            }
+            for record in batch.records(&Limits::stored())? {
+                let record = record?;
+                if (self.position.next_offset..read.next_offset).contains(&record.offset) {
+                    self.state.apply(
+                        record.offset,
+                        record.key.as_deref().unwrap_or_default(),
+                        record.value.as_deref(),
+                    );
+                }
+            }
+            if self.state.reserved_at() >= Some(batch.header().base_offset) {
+                self.reserved_in = batch.header().leader_epoch.max(0).unsigned_abs().into();
+            }
+        }
+        let is_at_end = read.next_offset >= read.end_offset;
+        self.is_loading &= !is_at_end;
+        self.position = read;
+        Ok(is_at_end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_replay_starts_over_only_if_the_log_may_have_lost_something() {
+        let read = |end_offset, log_start, compacted_below, term| ReadSchemasResponse {
+            batches: Vec::new(),
+            next_offset: 10,
+            log_start,
+            end_offset,
+            compacted_below,
+            term,
+        };
+        for (next, offset) in [
+            (read(20, 0, 10, 4), 10),
+            (read(20, 0, 11, 3), 0),
+            (read(20, 1, 0, 3), 0),
+            (read(9, 0, 0, 3), 0),
+            (read(20, 0, 0, 2 + TERM_STRIDE), 0),
+        ] {
+            let mut view = View::empty(Some(Uuid::max()));
+            assert!(view.apply(read(10, 0, 0, 3)).unwrap());
+            view.apply(next).unwrap();
+            assert_eq!(
+                (view.position.next_offset, view.is_loading),
+                (offset, offset == 0)
+            );
+        }
+    }
+}

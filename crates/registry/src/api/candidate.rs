@@ -1,0 +1,200 @@
+//! The schema in a request: finding an equal one, and checking its compatibility.
+
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use timberline_schema::Schema;
+use timberline_schema::limits::SCHEMA_BYTES_MAX;
+
+use super::{Call, parse_version};
+use crate::access::Right;
+use crate::definition::Definition;
+use crate::error::{Error, Result, fail};
+use crate::request::parse_body;
+use crate::settings::{DEFAULT_LEVEL, LEVEL};
+use crate::state::Version;
+
+/// Each comparison is bounded, but a subject may have any number of versions.
+const TRANSITIVE_TIME_MAX: Duration = Duration::from_secs(5);
+
+pub(super) struct Candidate {
+    /// With the text that is stored.
+    pub(super) definition: Definition,
+    parsed: Schema,
+    is_normalized: bool,
+    identity: u128,
+}
+
+pub(super) fn check_size(definition: &Definition) -> Result<()> {
+    if definition.bytes() > SCHEMA_BYTES_MAX {
+        fail!(TOO_LARGE, "The schema exceeds {SCHEMA_BYTES_MAX} bytes");
+    }
+    Ok(())
+}
+
+impl Call<'_> {
+    pub(super) fn definition(&self, json: &Value) -> Result<Definition> {
+        let mut definition = Definition::from_json(json)?;
+        check_size(&definition)?;
+        for reference in &mut definition.references {
+            self.access.require(Right::Read(&reference.subject))?;
+            if reference.version == -1 {
+                reference.version = self
+                    .latest(&reference.subject, false)
+                    .map_or(-1, |(number, _)| number);
+            }
+        }
+        self.state.require_references(&definition, self.access)?;
+        Ok(definition)
+    }
+
+    pub(super) fn candidate(&self, subject: &str, mut definition: Definition) -> Result<Candidate> {
+        let parsed = self.state.parse(&definition)?;
+        let is_normalized = self.request.flag("normalize")
+            || self
+                .state
+                .setting(subject, "normalize")
+                .is_some_and(|value| *value == true);
+        definition.text = if is_normalized {
+            parsed.normalized_text()?
+        } else {
+            parsed.text().to_owned()
+        };
+        Ok(Candidate {
+            identity: definition.identity(&parsed, is_normalized),
+            definition,
+            parsed,
+            is_normalized,
+        })
+    }
+
+    /// Compares everything but metadata and rules.
+    pub(super) fn has_schema_of(&self, id: i32, candidate: &Candidate) -> bool {
+        self.state.identity(id, candidate.is_normalized) == Some(candidate.identity)
+    }
+
+    /// The subject's latest equal version. A request without metadata and rules matches any.
+    pub(super) fn existing(
+        &self,
+        subject: &str,
+        candidate: &Candidate,
+        with_deleted: bool,
+    ) -> Option<(i32, Version)> {
+        let wanted = &candidate.definition;
+        self.state
+            .versions(subject, with_deleted)
+            .rfind(|(_, version)| {
+                (!wanted.has_contract()
+                    || wanted.has_contract_of(&self.state.schemas[&version.id].definition))
+                    && self.has_schema_of(version.id, candidate)
+            })
+    }
+
+    /// The subject's latest version with exactly this text, which need not be parsable here.
+    pub(super) fn identical(
+        &self,
+        subject: &str,
+        definition: &Definition,
+    ) -> Option<(i32, Version)> {
+        self.state
+            .versions(subject, false)
+            .rfind(|(_, version)| self.state.schemas[&version.id].definition == *definition)
+    }
+
+    pub(super) fn look_up(&self, subject: &str) -> Result<Value> {
+        self.access.require(Right::Read(subject))?;
+        let (json, with_deleted) = (parse_body(self.body)?, self.request.flag("deleted"));
+        self.latest(subject, with_deleted)?;
+        let definition = self.definition(&json)?;
+        let found = match self.identical(subject, &definition) {
+            None => self.existing(subject, &self.candidate(subject, definition)?, with_deleted),
+            found => found,
+        };
+        self.describe(subject, found.ok_or_else(Error::no_schema)?)
+    }
+
+    /// Without a version, the result is that of a registration.
+    pub(super) fn check(&self, subject: &str, version: Option<&str>) -> Result<Value> {
+        self.access.require(Right::Read(subject))?;
+        let only = match version {
+            Some(text) if parse_version(text)?.is_some() => match self.find(subject, text, false) {
+                Ok(found) => Some(found),
+                Err(_) => fail!(NO_VERSION, "Version {text} not found."),
+            },
+            Some(_) => self.latest(subject, false).ok(),
+            None => None,
+        };
+        let candidate = self.candidate(subject, self.definition(&parse_body(self.body)?)?)?;
+        let is_registered = only.is_none() && self.existing(subject, &candidate, false).is_some();
+        let problems = if is_registered {
+            Vec::new()
+        } else {
+            self.problems(subject, &candidate, only)
+        };
+        Ok(match self.request.flag("verbose") {
+            true => json!({"is_compatible": problems.is_empty(), "messages": problems}),
+            false => json!({"is_compatible": problems.is_empty()}),
+        })
+    }
+
+    /// The problems with the newest incompatible version that the subject's level covers.
+    pub(super) fn problems(
+        &self,
+        subject: &str,
+        candidate: &Candidate,
+        only: Option<(i32, Version)>,
+    ) -> Vec<String> {
+        let level = self
+            .state
+            .setting(subject, LEVEL)
+            .and_then(Value::as_str)
+            .unwrap_or(DEFAULT_LEVEL);
+        let direction = level.trim_end_matches("_TRANSITIVE");
+        let count = match level {
+            "NONE" => 0,
+            _ if direction == level || only.is_some() => 1,
+            _ => usize::MAX,
+        };
+        let started = Instant::now();
+        for (number, version) in only
+            .into_iter()
+            .chain(self.state.versions(subject, false).rev())
+            .take(count)
+        {
+            if started.elapsed() > TRANSITIVE_TIME_MAX {
+                return vec![format!(
+                    "{level}: the comparison took too long to reach version {number}; delete old versions"
+                )];
+            }
+            if self.has_schema_of(version.id, candidate) {
+                continue;
+            }
+            let old = match self.state.schema(version.id) {
+                Ok(old) => old,
+                Err(error) => {
+                    return vec![format!(
+                        "{level}: version {number} cannot be compared: {}",
+                        error.message
+                    )];
+                }
+            };
+            let mut problems = Vec::new();
+            if direction != "FORWARD" {
+                let found = candidate.parsed.problems_reading(&old).into_iter();
+                problems.extend(found.map(|problem| {
+                    format!("{level}: the new schema cannot read version {number}: {problem}")
+                }));
+            }
+            if direction != "BACKWARD" {
+                let found = old.problems_reading(&candidate.parsed).into_iter();
+                problems.extend(found.map(|problem| {
+                    format!("{level}: version {number} cannot read the new schema: {problem}")
+                }));
+            }
+            if !problems.is_empty() {
+                return problems;
+            }
+        }
+        Vec::new()
+    }
+}

@@ -1,0 +1,133 @@
+//! The records of the registry's topic. See `docs/storage-format.md`.
+
+use serde_json::{Value, json};
+use timberline_schema::{SchemaId, excerpt};
+
+use crate::definition::{Definition, parse_guid};
+use crate::settings::{Config, LEVEL, LEVELS, MODES, is_in_context, one_of};
+
+/// The subject of the `NOOP` record that keeps the highest ID. Other registries ignore it.
+const HIGHEST_ID: &str = "__timberline_highest_id";
+
+/// A record to append.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    /// JSON.
+    pub key: Vec<u8>,
+    /// JSON, or `None` for a tombstone.
+    pub value: Option<Vec<u8>>,
+}
+
+/// What a record's key identifies. Registries spell the same key in different ways.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Key {
+    Schema(String, i32),
+    /// `None` is the global scope.
+    Config(Option<String>),
+    Mode(Option<String>),
+    DeleteSubject(String),
+    ClearSubject(Option<String>),
+    HighestId,
+    Noop,
+}
+
+/// The value of a `SCHEMA` record.
+pub(crate) struct Registration {
+    pub(crate) id: i32,
+    /// Stored only if it is not the definition's own, as after an import.
+    pub(crate) guid: Option<u128>,
+    pub(crate) definition: Definition,
+    pub(crate) is_deleted: bool,
+}
+
+pub(crate) fn number(json: &Value, name: &str) -> Result<i32, String> {
+    let number = json[name]
+        .as_u64()
+        .and_then(|number| i32::try_from(number).ok());
+    number.ok_or_else(|| format!("`{name}` is not a valid number"))
+}
+
+impl Key {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Key, String> {
+        let json: Value = serde_json::from_slice(bytes).map_err(|_| "the key is not JSON")?;
+        let scope = json["subject"].as_str().map(str::to_owned);
+        let subject = || scope.clone().ok_or("the key has no subject");
+        Ok(match json["keytype"].as_str().unwrap_or_default() {
+            "NOOP" if scope.as_deref() == Some(HIGHEST_ID) => Key::HighestId,
+            "NOOP" => Key::Noop,
+            _ if scope.as_deref().is_some_and(is_in_context) => {
+                return Err("contexts are not supported".to_owned());
+            }
+            "SCHEMA" => Key::Schema(subject()?, number(&json, "version")?),
+            "CONFIG" => Key::Config(scope),
+            "MODE" => Key::Mode(scope),
+            "DELETE_SUBJECT" => Key::DeleteSubject(subject()?),
+            "CLEAR_SUBJECT" => Key::ClearSubject(scope),
+            other => {
+                return Err(format!(
+                    "the key type `{}` is not supported",
+                    excerpt(other)
+                ));
+            }
+        })
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let plain = |kind: &str, subject: Option<&str>| json!({"keytype": kind, "subject": subject, "magic": 0});
+        let json = match self {
+            Key::Schema(subject, version) => {
+                json!({"keytype": "SCHEMA", "subject": subject, "version": version, "magic": 1})
+            }
+            Key::Config(scope) => plain("CONFIG", scope.as_deref()),
+            Key::Mode(scope) => plain("MODE", scope.as_deref()),
+            Key::DeleteSubject(subject) => plain("DELETE_SUBJECT", Some(subject)),
+            Key::ClearSubject(scope) => plain("CLEAR_SUBJECT", scope.as_deref()),
+            Key::HighestId => plain("NOOP", Some(HIGHEST_ID)),
+            Key::Noop => plain("NOOP", None),
+        };
+        json.to_string().into_bytes()
+    }
+}
+
+impl Registration {
+    pub(crate) fn decode(json: &Value) -> Result<Registration, String> {
+        Ok(Registration {
+            id: number(json, "id")?,
+            guid: json["guid"].as_str().and_then(parse_guid),
+            definition: Definition::from_json(json).map_err(|error| error.message)?,
+            is_deleted: json["deleted"] == true,
+        })
+    }
+
+    pub(crate) fn encode(&self, subject: &str, version: i32) -> Value {
+        let mut json = json!({"subject": subject, "version": version, "id": self.id});
+        if let Some(guid) = self.guid.filter(|guid| *guid != self.definition.guid()) {
+            json["guid"] = SchemaId::Guid(guid).to_string().into();
+        }
+        for (name, value) in self.definition.to_json() {
+            json[name] = value;
+        }
+        json["deleted"] = self.is_deleted.into();
+        json
+    }
+}
+
+pub(crate) fn decode_config(json: &Value) -> Result<Config, String> {
+    let mut config = json
+        .as_object()
+        .cloned()
+        .ok_or("the value is not an object")?;
+    config.retain(|name, value| {
+        !value.is_null() && !["subject", "offset", "ts"].contains(&name.as_str())
+    });
+    if let Some(level) = config.get_mut(LEVEL) {
+        *level = one_of(&LEVELS, level)
+            .ok_or("the compatibility level is unknown")?
+            .into();
+    }
+    Ok(config)
+}
+
+pub(crate) fn decode_mode(json: &Value) -> Result<&'static str, String> {
+    Ok(one_of(&MODES, &json["mode"]).ok_or("the mode is unknown")?)
+}
