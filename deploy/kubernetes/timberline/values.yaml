@@ -45,6 +45,10 @@ security:
   # Additional host names for the broker certificate.
   hosts: []
 
+# The schema registry's REST API, on port 8081 of the clients' service (docs/schema-registry.md).
+registry:
+  enabled: false
+
 # Tiered storage (docs/tiered-storage.md). Set other `tier.*` keys, such as tier.upload_rate, through `config`.
 tier:
   # s3://BUCKET/PREFIX, az://CONTAINER/PREFIX, gs://BUCKET/PREFIX, hdfs://HOST:PORT/PATH, or the mount path for `claim`, such as /tier.

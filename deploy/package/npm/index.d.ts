@@ -15,6 +15,8 @@ export interface Broker {
   readonly grpc: string;
   /** The address of the first broker's console and metrics. */
   readonly http: string;
+  /** The URL of the first broker's schema registry. */
+  readonly registryUrl: string;
   /** Contains each broker's data and log until the brokers stop. */
   readonly dataDir: string;
   /** Kills a broker with SIGKILL. IDs start at 1, which is the default. */

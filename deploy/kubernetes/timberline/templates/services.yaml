@@ -29,3 +29,6 @@ spec:
     - {name: grpc, port: 7071, targetPort: grpc, appProtocol: kubernetes.io/h2c}
     - {name: http, port: 7073, targetPort: http}
     - {name: kafka, port: 9092, targetPort: kafka}
+    {{- if (.Values.registry).enabled }}
+    - {name: registry, port: 8081, targetPort: registry}
+    {{- end }}

@@ -91,6 +91,9 @@ spec:
             - {name: TIMBERLINE_LISTEN__PEER, value: "0.0.0.0:7072"}
             - {name: TIMBERLINE_LISTEN__HTTP, value: "0.0.0.0:7073"}
             - {name: TIMBERLINE_LISTEN__KAFKA, value: "0.0.0.0:9092"}
+            {{- if (.Values.registry).enabled }}
+            - {name: TIMBERLINE_KAFKA__REGISTRY_LISTEN, value: "0.0.0.0:8081"}
+            {{- end }}
             - {name: TIMBERLINE_LISTEN__GRPC_ADVERTISE, value: "$(POD_NAME).{{ $domain }}:7071"}
             - {name: TIMBERLINE_LISTEN__PEER_ADVERTISE, value: "$(POD_NAME).{{ $domain }}:7072"}
             - {name: TIMBERLINE_LISTEN__KAFKA_ADVERTISE, value: "$(POD_NAME).{{ $domain }}:9092"}
@@ -124,6 +127,9 @@ spec:
             - {name: peer, containerPort: 7072}
             - {name: http, containerPort: 7073}
             - {name: kafka, containerPort: 9092}
+            {{- if (.Values.registry).enabled }}
+            - {name: registry, containerPort: 8081}
+            {{- end }}
           # Recovery reads what was written since the last checkpoint; a first start waits for the other seeds.
           startupProbe:
             httpGet: {path: /startupz, port: http}

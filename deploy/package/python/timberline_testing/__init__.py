@@ -30,6 +30,8 @@ class Broker:
     grpc: str
     #: The address of the first broker's console and metrics.
     http: str
+    #: The URL of the first broker's schema registry.
+    registry_url: str
     #: Contains each broker's data and log until the brokers stop.
     data_dir: Path
 
@@ -41,6 +43,7 @@ class Broker:
         self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, bufsize=0, start_new_session=True)
         ready = self._response()
         self.bootstrap_servers, self.grpc, self.http = ready["kafka"], ready["grpc"], ready["http"]
+        self.registry_url = ready["registry_url"]
         self.data_dir = Path(ready["data_dir"])
 
     def kill(self, broker_id: int = 1) -> None:
