@@ -8,6 +8,7 @@ import { join } from "node:path";
 
 import { Browser, until } from "./browser.mjs";
 import { queues } from "./queues.mjs";
+import { schemas } from "./schemas.mjs";
 import { recordBrowser } from "./records.mjs";
 
 const { TIMBERLINE, WORK } = process.env;
@@ -103,6 +104,7 @@ async function test() {
   await pages(page, url);
   await records(page, url);
   await queues(page, (path) => open(page, url, path), { timberline, ok, HOSTILE });
+  await schemas(page, (path) => open(page, url, path), { timberline, ok, HOSTILE });
   await narrow(page, url);
   await readOnly(page);
   if (PICTURES) await pictures(page, url);
@@ -227,7 +229,7 @@ async function open(page, url, path) {
 
 async function narrow(page, url) {
   await page.size(360, 740);
-  for (const path of ["racks", "timeline", "topics", "topics/orders", "groups", "groups/billing", "queues", "queues/emails", "brokers", "brokers/1", "transactions"]) {
+  for (const path of ["racks", "timeline", "topics", "topics/orders", "groups", "groups/billing", "queues", "queues/emails", "brokers", "brokers/1", "transactions", "schemas", "schemas/notes-value"]) {
     await open(page, url, path);
     if (path === "topics/orders") {
       await page.run(() => document.querySelector(".browser form").requestSubmit());
