@@ -133,11 +133,14 @@ impl Definition {
     /// Whether the two differ at most in whitespace, key order, metadata and rules.
     pub(crate) fn has_text_of(&self, other: &Definition) -> bool {
         let json = |text| serde_json::from_str::<Value>(text).ok();
-        let is_same = self
-            .text
-            .split_whitespace()
-            .eq(other.text.split_whitespace())
-            || json(&self.text).is_some_and(|own| Some(own) == json(&other.text));
+        let is_same = self.text == other.text
+            || match json(&self.text) {
+                None => self
+                    .text
+                    .split_whitespace()
+                    .eq(other.text.split_whitespace()),
+                own => own == json(&other.text),
+            };
         is_same && (self.format, &self.references) == (other.format, &other.references)
     }
 

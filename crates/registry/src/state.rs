@@ -3,6 +3,8 @@
 //! **Invariants.** Each version's ID is in `schemas`. Replay parses no schema, because after
 //! compaction a schema can precede one that it references.
 
+mod replay;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
 
@@ -10,20 +12,15 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use timberline_schema::{Schema, SchemaId};
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::definition::Definition;
-use crate::record::{Key, Record, Registration, decode_config, decode_mode, number};
-use crate::settings::{Config, READ_ONLY_OVERRIDE, READ_WRITE, unsupported_setting};
+use crate::record::{Key, Record, Registration};
+use crate::settings::{Config, READ_ONLY_OVERRIDE, READ_WRITE};
 
 /// No more is added to a registry of this size.
 pub(crate) const STORED_BYTES_MAX: usize = 256 << 20;
-/// Replay ignores the records beyond this size, which only another writer can cause.
-const REPLAYED_BYTES_MAX: usize = 2 * STORED_BYTES_MAX;
 /// What a version or a setting costs besides its text.
 const ENTRY_BYTES: usize = 1024;
-/// Maximum number of unsupported records that are remembered.
-const UNSUPPORTED_MAX: usize = 1000;
 /// Maximum number of cleared versions that one batch deletes.
 const DELETED_MAX: usize = 100;
 
@@ -42,22 +39,33 @@ pub struct State {
     reserved_at: Option<i64>,
     /// The highest ID when the global mode became `IMPORT`.
     pub(crate) highest_before_import: i32,
-    /// Versions that `CLEAR_SUBJECT` has removed. Without a tombstone, they would return once
-    /// compaction removes the record that soft-deleted them.
+    /// Removed keys that could return after compaction: `CLEAR_SUBJECT` has left them without a
+    /// tombstone, or theirs has only one of the spellings.
     cleared: HashSet<Key>,
     pub(crate) compiled: Mutex<Compiled>,
+    /// The subject and version of each reference, and the ID that has it.
+    referenced: BTreeSet<(String, i32, i32)>,
     by_guid: BTreeSet<(u128, i32)>,
     by_words: BTreeSet<(u64, i32)>,
     /// Other registries' spellings of keys. Compaction compares bytes, so each needs a tombstone.
     spellings: HashMap<Key, BTreeSet<Vec<u8>>>,
     /// The offset and problem of records, by a hash of the key.
     unsupported: HashMap<u64, (i64, String)>,
-    /// The records of versions whose ID another schema has, with that ID and their offset. They are
-    /// applied once the ID is free, as they would be after compaction.
-    contested: HashMap<Key, (i32, i64, Record)>,
+    /// The versions whose ID another schema has. They are applied once the ID is free, as they would
+    /// be after compaction.
+    contested: HashMap<Key, Contested>,
     /// IDs that were removed since `contested` was last examined.
     freed: Vec<i32>,
     entry_bytes: usize,
+}
+
+#[derive(Clone)]
+struct Contested {
+    id: i32,
+    offset: i64,
+    record: Record,
+    /// Whether its subject was deleted later.
+    is_deleted: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -106,141 +114,26 @@ pub struct Summary {
 }
 
 impl State {
-    /// Applies the topic's next record.
-    pub fn apply(&mut self, offset: i64, key: &[u8], value: Option<&[u8]>) {
-        self.replay_or_report(offset, key, value);
-        while let Some(freed) = self.freed.pop() {
-            let mut waiting = Vec::from_iter(
-                self.contested
-                    .values()
-                    .filter(|(id, ..)| *id == freed)
-                    .cloned(),
-            );
-            waiting.sort_by_key(|(_, offset, _)| *offset);
-            for (_, offset, record) in waiting {
-                self.replay_or_report(offset, &record.key, record.value.as_deref());
-            }
-        }
-    }
-
-    fn replay_or_report(&mut self, offset: i64, key: &[u8], value: Option<&[u8]>) {
-        self.unsupported.remove(&xxh3_64(key));
-        if let (Err(problem), Some(_)) = (self.replay(offset, key, value), value) {
-            // The records beyond the limit share an entry that no tombstone removes.
-            let entry = if self.unsupported.len() < UNSUPPORTED_MAX {
-                xxh3_64(key)
-            } else {
-                0
-            };
-            self.unsupported.insert(entry, (offset, problem));
-        }
-    }
-
-    fn replay(&mut self, offset: i64, spelling: &[u8], value: Option<&[u8]>) -> Result<(), String> {
-        let key = Key::decode(spelling)?;
-        self.cleared.remove(&key);
-        if let Some((.., old)) = self.contested.remove(&key) {
-            self.entry_bytes -=
-                ENTRY_BYTES + old.key.len() + old.value.map_or(0, |value| value.len());
-        }
-        let Some(value) =
-            value.filter(|value| !value.is_empty() && *value != b"null" && key != Key::Noop)
-        else {
-            self.remove(&key);
-            return Ok(());
-        };
-        let json: Value = serde_json::from_slice(value).map_err(|_| "the value is not JSON")?;
-        // Even an unsupported schema has used its ID.
-        self.highest_id = self.highest_id.max(number(&json, "id").unwrap_or(0));
-        if self.stored_bytes() > REPLAYED_BYTES_MAX {
-            return Err("the registry is full".to_owned());
-        }
-        if matches!(key, Key::Schema(..) | Key::Config(_) | Key::Mode(_))
-            && key.encode() != spelling
-        {
-            self.spellings
-                .entry(key.clone())
-                .or_default()
-                .insert(spelling.to_vec());
-        }
+    /// Returns whether the key had a value.
+    fn remove(&mut self, key: &Key) -> bool {
         match key {
-            Key::Schema(ref subject, version) => {
-                let registration = Registration::decode(&json)?;
-                let id = registration.id;
-                let differs = self.schemas.get(&id).is_some_and(|known| {
-                    !known.definition.has_text_of(&registration.definition)
-                        || !known.definition.has_contract_of(&registration.definition)
-                });
-                if !self.add_version(subject.clone(), version, registration) {
-                    let record = Record {
-                        key: spelling.to_vec(),
-                        value: Some(value.to_vec()),
-                    };
-                    self.entry_bytes += ENTRY_BYTES + spelling.len() + value.len();
-                    self.contested.insert(key, (id, offset, record));
-                    return Err(format!("the ID {id} already belongs to another schema"));
-                }
-                if differs {
-                    return Err(format!(
-                        "an earlier record has another schema, metadata or rules for the ID {id}"
-                    ));
-                }
-            }
-            Key::Config(scope) => {
-                let config = decode_config(&json)?;
-                let unsupported = unsupported_setting(&config);
-                self.configs.insert(scope, config);
-                unsupported.map_or(Ok(()), |name| {
-                    Err(format!("the setting `{name}` is not supported"))
-                })?;
-            }
-            Key::Mode(scope) => {
-                if scope.is_none() {
-                    self.highest_before_import = number(&json, "usedId").unwrap_or(0);
-                }
-                self.modes.insert(scope, decode_mode(&json)?);
-            }
-            Key::DeleteSubject(subject) => {
-                let last = number(&json, "version")?;
-                let versions = self
-                    .subjects
-                    .get_mut(&subject)
-                    .into_iter()
-                    .flat_map(|versions| versions.range_mut(..=last));
-                versions.for_each(|(_, version)| version.is_deleted = true);
-            }
-            Key::ClearSubject(scope) => {
-                let subjects = self
-                    .subjects
-                    .keys()
-                    .filter(|name| scope.as_ref().is_none_or(|only| only == *name));
-                let all = subjects.flat_map(|name| {
-                    self.versions(name, true)
-                        .filter(|(_, version)| version.is_deleted)
-                        .map(|(number, _)| (name.clone(), number))
-                });
-                for (subject, number) in Vec::from_iter(all) {
-                    self.remove_version(&subject, number);
-                    self.cleared.insert(Key::Schema(subject, number));
-                }
-            }
-            Key::HighestId => {
-                self.reserved_id = number(&json, "id")?;
-                self.reserved_at = Some(offset);
-            }
-            Key::Noop => {}
+            Key::Schema(subject, number) => self
+                .version(subject, *number)
+                .inspect(|_| self.remove_version(subject, *number))
+                .is_some(),
+            Key::Config(scope) => self.configs.remove(scope).is_some(),
+            Key::Mode(scope) => self.modes.remove(scope).is_some(),
+            _ => false,
         }
-        Ok(())
     }
 
-    fn remove(&mut self, key: &Key) {
-        self.spellings.remove(key);
-        match key {
-            Key::Schema(subject, version) => self.remove_version(subject, *version),
-            Key::Config(scope) => drop(self.configs.remove(scope)),
-            Key::Mode(scope) => drop(self.modes.remove(scope)),
-            _ => {}
-        }
+    /// The subject's highest version that a schema references. It may no longer exist.
+    pub(crate) fn highest_referenced(&self, subject: &str) -> i32 {
+        let bound = |number| (subject.to_owned(), number, number);
+        self.referenced
+            .range(bound(0)..=bound(i32::MAX))
+            .next_back()
+            .map_or(0, |(_, version, _)| *version)
     }
 
     /// Returns false if the ID belongs to another schema.
@@ -274,6 +167,12 @@ impl State {
         let stored = self.schemas.entry(id).or_insert_with(|| {
             let guid = guid.unwrap_or_else(|| definition.guid());
             self.by_guid.insert((guid, id));
+            self.referenced.extend(
+                definition
+                    .references
+                    .iter()
+                    .map(|one| (one.subject.clone(), one.version, id)),
+            );
             self.by_words.insert((definition.word_hash(), id));
             self.entry_bytes += definition.bytes();
             Stored {
@@ -311,6 +210,10 @@ impl State {
         stored.uses.remove(&(subject.to_owned(), number));
         if stored.uses.is_empty() {
             self.by_guid.remove(&(stored.guid, id));
+            for one in &stored.definition.references {
+                self.referenced
+                    .remove(&(one.subject.clone(), one.version, id));
+            }
             self.by_words.remove(&(stored.definition.word_hash(), id));
             self.entry_bytes -= stored.definition.bytes();
             self.schemas.remove(&id);
@@ -361,7 +264,8 @@ impl State {
     /// Why the cluster must not become the owner. Only the operator can choose between two schemas
     /// with one ID, so that problem cannot be ignored.
     pub fn promotion_problem(&self, is_forced: bool) -> Option<String> {
-        if let Some((id, offset, _)) = self.contested.values().min_by_key(|(_, offset, _)| *offset)
+        if let Some(Contested { id, offset, .. }) =
+            self.contested.values().min_by_key(|one| one.offset)
         {
             return Some(format!(
                 "the record at offset {offset} gives the ID {id} to a second schema; write a tombstone for the wrong one"

@@ -127,7 +127,12 @@ fn check_conflicts(source: &Versions, target: &Versions) -> Result<(), Failure> 
             .iter()
             .map(|one| json!([one["name"], one["subject"], one["version"]]).to_string());
         let format = version["schemaType"].as_str().unwrap_or("AVRO").to_owned();
-        (schema, format, BTreeSet::from_iter(references))
+        let contract = ["metadata", "ruleSet"].map(|name| {
+            let mut fields = version[name].as_object().cloned().unwrap_or_default();
+            fields.retain(|_, value| !value.is_null());
+            fields
+        });
+        (schema, format, contract, BTreeSet::from_iter(references))
     };
     let by_id = BTreeMap::from_iter(
         target
@@ -250,6 +255,8 @@ pub(super) async fn import(
             .await?
             .unwrap_or_default();
         mode["maxId"] = highest["maxId"].as_u64().unwrap_or(id).into();
+    } else if has_modes {
+        mode["maxId"] = source.get("/mode?fetchMaxId=true").await?["maxId"].clone();
     }
     let existing = read_subjects(target, true).await?;
     let mut own = read_versions(target, &existing).await?;

@@ -123,12 +123,18 @@ impl Call<'_> {
             Some(id) => self.registration_of(id, false),
             None => Registration {
                 id: after(self.state.highest_id)?,
-                guid: None,
+                guid: self.unused_guid(&candidate.definition),
                 definition: candidate.definition,
                 is_deleted: false,
             },
         };
         self.add(subject, number, &registration)
+    }
+
+    /// A GUID does not cover the format, and one text can be both Avro and JSON Schema.
+    fn unused_guid(&self, definition: &Definition) -> Option<u128> {
+        (definition.guid()..=u128::MAX)
+            .find(|guid| self.state.ids(SchemaId::Guid(*guid)).is_empty())
     }
 
     fn check_storable(&self, definition: &Definition) -> Result<()> {
@@ -214,7 +220,8 @@ impl Call<'_> {
     }
 
     fn next_version(&self, subject: &str) -> Result<i32> {
-        after(self.latest(subject, true).map_or(0, |(number, _)| number))
+        let latest = self.latest(subject, true).map_or(0, |(number, _)| number);
+        after(latest.max(self.state.highest_referenced(subject)))
     }
 
     pub(super) fn registration_of(&self, id: i32, is_deleted: bool) -> Registration {

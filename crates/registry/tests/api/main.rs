@@ -468,3 +468,38 @@ fn an_ambiguous_json_reference_is_rejected() {
         Err(42201)
     );
 }
+
+#[test]
+fn compaction_changes_nothing_after_a_takeover() {
+    let a = stored("a", "int");
+    let (key, _) = a.split_once(' ').unwrap();
+    let deletion = r#"{"keytype":"DELETE_SUBJECT","subject":"b"} {"version":1}"#;
+    for later in [
+        format!("{key} malformed"),
+        format!("{key} {{}}"),
+        r#"{"version":1,"subject":"a","keytype":"SCHEMA"}"#.to_owned(),
+        format!("{}{deletion}\n{key}", stored("b", "long")),
+    ] {
+        let mut registry = Registry::default();
+        registry.append_lines(&format!("{a}{later}"));
+        for record in registry.state.reservation(0) {
+            registry.append(record);
+        }
+        assert_eq!(registry.state.reservation(0), [], "{later}");
+        for mut one in [registry.compacted(), registry] {
+            assert_eq!(one.call("GET /subjects"), Ok(json!([])), "{later}");
+            assert_eq!(one.register("c", avro("float")), Ok(2), "{later}");
+        }
+    }
+}
+
+#[test]
+fn a_referenced_version_number_is_not_assigned_again() {
+    let (mut registry, mut body) = (Registry::default(), referring_to("gone"));
+    body["id"] = 1.into();
+    registry.append_lines(&format!(
+        r#"{{"keytype":"SCHEMA","subject":"a","version":1}} {body}"#
+    ));
+    registry.register("gone", record(json!([]))).unwrap();
+    assert_eq!(registry.call("GET /subjects/gone/versions"), Ok(json!([2])));
+}

@@ -7,7 +7,7 @@ use timberline_registry::{Record, State};
 use timberline_state::metadata::plan::TERM_STRIDE;
 use uuid::Uuid;
 
-/// After an unclean recovery, records may still have IDs that the log has lost.
+/// After an unclean recovery or a trim, records may still have IDs that the log has lost.
 const IDS_SKIPPED: i32 = 100_000;
 
 #[derive(Default)]
@@ -45,8 +45,12 @@ impl View {
     /// The records that must precede the owner's next change.
     pub(super) fn reservation(&self) -> Vec<Record> {
         let was_recovered = self.position.term >= self.reserved_in + TERM_STRIDE / 2;
-        self.state
-            .reservation(if was_recovered { IDS_SKIPPED } else { 0 })
+        let was_trimmed = self.position.log_start > self.state.reserved_at().unwrap_or(0);
+        self.state.reservation(if was_recovered || was_trimmed {
+            IDS_SKIPPED
+        } else {
+            0
+        })
     }
 
     /// Whether the log may have lost records that were applied, or tombstones that were not.
