@@ -1186,8 +1186,10 @@ pub struct CreateTopic {
     #[prost(int32, tag = "4")]
     pub replication_factor: i32,
     #[prost(map = "string, string", tag = "5")]
-    pub config:
-        ::std::collections::HashMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
+    pub config: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     #[prost(int64, tag = "6")]
     pub created_at_ms: i64,
     /// Set for a restored topic. Only in RestoreTopics and in snapshots.
@@ -1226,8 +1228,10 @@ pub struct GroupConfig {
     #[prost(string, tag = "1")]
     pub group_id: ::prost::alloc::string::String,
     #[prost(map = "string, string", tag = "2")]
-    pub values:
-        ::std::collections::HashMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
+    pub values: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     /// The user who named the dead-letter topic, and that user's host. Copies need their permissions.
     #[prost(string, tag = "3")]
     pub user: ::prost::alloc::string::String,
@@ -1251,8 +1255,10 @@ pub struct AlterTopicConfig {
     #[prost(bytes = "bytes", tag = "1")]
     pub topic_id: ::prost::bytes::Bytes,
     #[prost(map = "string, string", tag = "2")]
-    pub set:
-        ::std::collections::HashMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
+    pub set: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     #[prost(string, repeated, tag = "3")]
     pub unset: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -2176,10 +2182,10 @@ pub mod peer_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// One-way streams that multiplex Raft groups. Each broker connects to every other broker to send
     /// its messages.
     #[derive(Debug, Clone)]
@@ -2220,13 +2226,14 @@ pub mod peer_service_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             PeerServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -2270,18 +2277,23 @@ pub mod peer_service_client {
             tonic::Response<tonic::codec::Streaming<super::PeerAnswer>>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.internal.v1.PeerService/Exchange",
             );
             let mut req = request.into_streaming_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.internal.v1.PeerService",
-                "Exchange",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.internal.v1.PeerService", "Exchange"),
+                );
             self.inner.streaming(req, path, codec).await
         }
     }
@@ -2294,7 +2306,7 @@ pub mod peer_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with PeerServiceServer.
@@ -2303,7 +2315,8 @@ pub mod peer_service_server {
         /// Server streaming response type for the Exchange method.
         type ExchangeStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::PeerAnswer, tonic::Status>,
-            > + std::marker::Send
+            >
+            + std::marker::Send
             + 'static;
         /// The sender sends a hello, then batches. The first response accepts the stream. A rejection or
         /// malformed message ends the stream with an error reason.
@@ -2335,7 +2348,10 @@ pub mod peer_service_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -2390,18 +2406,24 @@ pub mod peer_service_server {
                 "/timberline.internal.v1.PeerService/Exchange" => {
                     #[allow(non_camel_case_types)]
                     struct ExchangeSvc<T: PeerService>(pub Arc<T>);
-                    impl<T: PeerService> tonic::server::StreamingService<super::PeerMessage> for ExchangeSvc<T> {
+                    impl<
+                        T: PeerService,
+                    > tonic::server::StreamingService<super::PeerMessage>
+                    for ExchangeSvc<T> {
                         type Response = super::PeerAnswer;
                         type ResponseStream = T::ExchangeStream;
-                        type Future =
-                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<tonic::Streaming<super::PeerMessage>>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as PeerService>::exchange(&inner, request).await };
+                            let fut = async move {
+                                <T as PeerService>::exchange(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2427,19 +2449,25 @@ pub mod peer_service_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -2469,10 +2497,10 @@ pub mod peer_call_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Unary calls. They are separate from PeerService so that they can have a lower message size limit.
     #[derive(Debug, Clone)]
     pub struct PeerCallServiceClient<T> {
@@ -2512,13 +2540,14 @@ pub mod peer_call_service_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             PeerCallServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -2559,37 +2588,50 @@ pub mod peer_call_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.internal.v1.PeerCallService/Status",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.internal.v1.PeerCallService",
-                "Status",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.internal.v1.PeerCallService", "Status"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Handles a forwarded client request or another broker's internal request.
         pub async fn forward(
             &mut self,
             request: impl tonic::IntoRequest<super::ForwardRequest>,
-        ) -> std::result::Result<tonic::Response<super::ForwardResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ForwardResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.internal.v1.PeerCallService/Forward",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.internal.v1.PeerCallService",
-                "Forward",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.internal.v1.PeerCallService", "Forward"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Registers the calling broker.
@@ -2597,37 +2639,50 @@ pub mod peer_call_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
         ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.internal.v1.PeerCallService/Join",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.internal.v1.PeerCallService",
-                "Join",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.internal.v1.PeerCallService", "Join"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Lets a follower pull sealed segments when it needs entries older than the leader's tail.
         pub async fn snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::SnapshotRequest>,
-        ) -> std::result::Result<tonic::Response<super::SnapshotResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::SnapshotResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.internal.v1.PeerCallService/Snapshot",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.internal.v1.PeerCallService",
-                "Snapshot",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.internal.v1.PeerCallService", "Snapshot"),
+                );
             self.inner.unary(req, path, codec).await
         }
     }
@@ -2640,7 +2695,7 @@ pub mod peer_call_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with PeerCallServiceServer.
@@ -2666,7 +2721,10 @@ pub mod peer_call_service_server {
         async fn snapshot(
             &self,
             request: tonic::Request<super::SnapshotRequest>,
-        ) -> std::result::Result<tonic::Response<super::SnapshotResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::SnapshotResponse>,
+            tonic::Status,
+        >;
     }
     /// Unary calls. They are separate from PeerService so that they can have a lower message size limit.
     #[derive(Debug)]
@@ -2690,7 +2748,10 @@ pub mod peer_call_service_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -2745,9 +2806,15 @@ pub mod peer_call_service_server {
                 "/timberline.internal.v1.PeerCallService/Status" => {
                     #[allow(non_camel_case_types)]
                     struct StatusSvc<T: PeerCallService>(pub Arc<T>);
-                    impl<T: PeerCallService> tonic::server::UnaryService<super::StatusRequest> for StatusSvc<T> {
+                    impl<
+                        T: PeerCallService,
+                    > tonic::server::UnaryService<super::StatusRequest>
+                    for StatusSvc<T> {
                         type Response = super::StatusResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::StatusRequest>,
@@ -2784,9 +2851,15 @@ pub mod peer_call_service_server {
                 "/timberline.internal.v1.PeerCallService/Forward" => {
                     #[allow(non_camel_case_types)]
                     struct ForwardSvc<T: PeerCallService>(pub Arc<T>);
-                    impl<T: PeerCallService> tonic::server::UnaryService<super::ForwardRequest> for ForwardSvc<T> {
+                    impl<
+                        T: PeerCallService,
+                    > tonic::server::UnaryService<super::ForwardRequest>
+                    for ForwardSvc<T> {
                         type Response = super::ForwardResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ForwardRequest>,
@@ -2823,16 +2896,22 @@ pub mod peer_call_service_server {
                 "/timberline.internal.v1.PeerCallService/Join" => {
                     #[allow(non_camel_case_types)]
                     struct JoinSvc<T: PeerCallService>(pub Arc<T>);
-                    impl<T: PeerCallService> tonic::server::UnaryService<super::JoinRequest> for JoinSvc<T> {
+                    impl<
+                        T: PeerCallService,
+                    > tonic::server::UnaryService<super::JoinRequest> for JoinSvc<T> {
                         type Response = super::JoinResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::JoinRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as PeerCallService>::join(&inner, request).await };
+                            let fut = async move {
+                                <T as PeerCallService>::join(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2861,9 +2940,15 @@ pub mod peer_call_service_server {
                 "/timberline.internal.v1.PeerCallService/Snapshot" => {
                     #[allow(non_camel_case_types)]
                     struct SnapshotSvc<T: PeerCallService>(pub Arc<T>);
-                    impl<T: PeerCallService> tonic::server::UnaryService<super::SnapshotRequest> for SnapshotSvc<T> {
+                    impl<
+                        T: PeerCallService,
+                    > tonic::server::UnaryService<super::SnapshotRequest>
+                    for SnapshotSvc<T> {
                         type Response = super::SnapshotResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::SnapshotRequest>,
@@ -2897,19 +2982,25 @@ pub mod peer_call_service_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -2937,10 +3028,7 @@ pub mod peer_call_service_server {
 pub struct ShareRecord {
     #[prost(string, tag = "1")]
     pub group_id: ::prost::alloc::string::String,
-    #[prost(
-        oneof = "share_record::Change",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
-    )]
+    #[prost(oneof = "share_record::Change", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub change: ::core::option::Option<share_record::Change>,
 }
 /// Nested message and enum types in `ShareRecord`.
@@ -3156,7 +3244,17 @@ pub struct RedriveLease {
 }
 /// Nested message and enum types in `RedriveLease`.
 pub mod redrive_lease {
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
     #[repr(i32)]
     pub enum Action {
         Acquire = 0,

@@ -78,8 +78,10 @@ pub struct ItemError {
     /// Machine-readable details, such as `leader_id`, `leader_address`, `leader_epoch`, `log_start`
     /// and `high_watermark`.
     #[prost(map = "string, string", tag = "4")]
-    pub metadata:
-        ::std::collections::HashMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
+    pub metadata: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     /// When set: wait this long before trying again.
     #[prost(int64, optional, tag = "5")]
     pub retry_after_ms: ::core::option::Option<i64>,
@@ -324,10 +326,10 @@ pub mod producer_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     #[derive(Debug, Clone)]
     pub struct ProducerServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -366,13 +368,14 @@ pub mod producer_service_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             ProducerServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -411,19 +414,27 @@ pub mod producer_service_client {
         pub async fn init_producer(
             &mut self,
             request: impl tonic::IntoRequest<super::InitProducerRequest>,
-        ) -> std::result::Result<tonic::Response<super::InitProducerResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::InitProducerResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.ProducerService/InitProducer");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.ProducerService/InitProducer",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.ProducerService",
-                "InitProducer",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.ProducerService", "InitProducer"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Streams batches to the broker and acknowledgements to the client. Each side sends a hello
@@ -435,12 +446,18 @@ pub mod producer_service_client {
             tonic::Response<tonic::codec::Streaming<super::ProduceResponse>>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.ProducerService/Produce");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.ProducerService/Produce",
+            );
             let mut req = request.into_streaming_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.ProducerService", "Produce"));
@@ -451,19 +468,25 @@ pub mod producer_service_client {
         pub async fn produce_once(
             &mut self,
             request: impl tonic::IntoRequest<super::ProduceOnceRequest>,
-        ) -> std::result::Result<tonic::Response<super::ProduceOnceResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ProduceOnceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.ProducerService/ProduceOnce");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.ProducerService/ProduceOnce",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.ProducerService",
-                "ProduceOnce",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.ProducerService", "ProduceOnce"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -476,7 +499,7 @@ pub mod producer_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ProducerServiceServer.
@@ -486,11 +509,15 @@ pub mod producer_service_server {
         async fn init_producer(
             &self,
             request: tonic::Request<super::InitProducerRequest>,
-        ) -> std::result::Result<tonic::Response<super::InitProducerResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::InitProducerResponse>,
+            tonic::Status,
+        >;
         /// Server streaming response type for the Produce method.
         type ProduceStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::ProduceResponse, tonic::Status>,
-            > + std::marker::Send
+            >
+            + std::marker::Send
             + 'static;
         /// Streams batches to the broker and acknowledgements to the client. Each side sends a hello
         /// first.
@@ -503,7 +530,10 @@ pub mod producer_service_server {
         async fn produce_once(
             &self,
             request: tonic::Request<super::ProduceOnceRequest>,
-        ) -> std::result::Result<tonic::Response<super::ProduceOnceResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ProduceOnceResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct ProducerServiceServer<T> {
@@ -526,7 +556,10 @@ pub mod producer_service_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -581,11 +614,15 @@ pub mod producer_service_server {
                 "/timberline.v1.ProducerService/InitProducer" => {
                     #[allow(non_camel_case_types)]
                     struct InitProducerSvc<T: ProducerService>(pub Arc<T>);
-                    impl<T: ProducerService> tonic::server::UnaryService<super::InitProducerRequest>
-                        for InitProducerSvc<T>
-                    {
+                    impl<
+                        T: ProducerService,
+                    > tonic::server::UnaryService<super::InitProducerRequest>
+                    for InitProducerSvc<T> {
                         type Response = super::InitProducerResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::InitProducerRequest>,
@@ -622,14 +659,21 @@ pub mod producer_service_server {
                 "/timberline.v1.ProducerService/Produce" => {
                     #[allow(non_camel_case_types)]
                     struct ProduceSvc<T: ProducerService>(pub Arc<T>);
-                    impl<T: ProducerService> tonic::server::StreamingService<super::ProduceRequest> for ProduceSvc<T> {
+                    impl<
+                        T: ProducerService,
+                    > tonic::server::StreamingService<super::ProduceRequest>
+                    for ProduceSvc<T> {
                         type Response = super::ProduceResponse;
                         type ResponseStream = T::ProduceStream;
-                        type Future =
-                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<tonic::Streaming<super::ProduceRequest>>,
+                            request: tonic::Request<
+                                tonic::Streaming<super::ProduceRequest>,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -663,11 +707,15 @@ pub mod producer_service_server {
                 "/timberline.v1.ProducerService/ProduceOnce" => {
                     #[allow(non_camel_case_types)]
                     struct ProduceOnceSvc<T: ProducerService>(pub Arc<T>);
-                    impl<T: ProducerService> tonic::server::UnaryService<super::ProduceOnceRequest>
-                        for ProduceOnceSvc<T>
-                    {
+                    impl<
+                        T: ProducerService,
+                    > tonic::server::UnaryService<super::ProduceOnceRequest>
+                    for ProduceOnceSvc<T> {
                         type Response = super::ProduceOnceResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ProduceOnceRequest>,
@@ -701,19 +749,25 @@ pub mod producer_service_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -1013,10 +1067,10 @@ pub mod consumer_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     #[derive(Debug, Clone)]
     pub struct ConsumerServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1055,13 +1109,14 @@ pub mod consumer_service_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             ConsumerServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -1105,11 +1160,18 @@ pub mod consumer_service_client {
             tonic::Response<tonic::codec::Streaming<super::FetchResponse>>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/timberline.v1.ConsumerService/Fetch");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.ConsumerService/Fetch",
+            );
             let mut req = request.into_streaming_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.ConsumerService", "Fetch"));
@@ -1119,37 +1181,50 @@ pub mod consumer_service_client {
         pub async fn fetch_once(
             &mut self,
             request: impl tonic::IntoRequest<super::FetchOnceRequest>,
-        ) -> std::result::Result<tonic::Response<super::FetchOnceResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::FetchOnceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.ConsumerService/FetchOnce");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.ConsumerService/FetchOnce",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.ConsumerService",
-                "FetchOnce",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.ConsumerService", "FetchOnce"));
             self.inner.unary(req, path, codec).await
         }
         /// Looks up offsets by position in the log, such as earliest or latest, or by timestamp.
         pub async fn list_offsets(
             &mut self,
             request: impl tonic::IntoRequest<super::ListOffsetsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListOffsetsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ListOffsetsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.ConsumerService/ListOffsets");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.ConsumerService/ListOffsets",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.ConsumerService",
-                "ListOffsets",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.ConsumerService", "ListOffsets"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -1162,7 +1237,7 @@ pub mod consumer_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ConsumerServiceServer.
@@ -1171,7 +1246,8 @@ pub mod consumer_service_server {
         /// Server streaming response type for the Fetch method.
         type FetchStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::FetchResponse, tonic::Status>,
-            > + std::marker::Send
+            >
+            + std::marker::Send
             + 'static;
         /// Streams record batches with explicit flow control. The client grants credit in bytes, and the
         /// broker starts sending a batch only while credit remains.
@@ -1183,12 +1259,18 @@ pub mod consumer_service_server {
         async fn fetch_once(
             &self,
             request: tonic::Request<super::FetchOnceRequest>,
-        ) -> std::result::Result<tonic::Response<super::FetchOnceResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::FetchOnceResponse>,
+            tonic::Status,
+        >;
         /// Looks up offsets by position in the log, such as earliest or latest, or by timestamp.
         async fn list_offsets(
             &self,
             request: tonic::Request<super::ListOffsetsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListOffsetsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListOffsetsResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct ConsumerServiceServer<T> {
@@ -1211,7 +1293,10 @@ pub mod consumer_service_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -1266,18 +1351,26 @@ pub mod consumer_service_server {
                 "/timberline.v1.ConsumerService/Fetch" => {
                     #[allow(non_camel_case_types)]
                     struct FetchSvc<T: ConsumerService>(pub Arc<T>);
-                    impl<T: ConsumerService> tonic::server::StreamingService<super::FetchRequest> for FetchSvc<T> {
+                    impl<
+                        T: ConsumerService,
+                    > tonic::server::StreamingService<super::FetchRequest>
+                    for FetchSvc<T> {
                         type Response = super::FetchResponse;
                         type ResponseStream = T::FetchStream;
-                        type Future =
-                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<tonic::Streaming<super::FetchRequest>>,
+                            request: tonic::Request<
+                                tonic::Streaming<super::FetchRequest>,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as ConsumerService>::fetch(&inner, request).await };
+                            let fut = async move {
+                                <T as ConsumerService>::fetch(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1306,9 +1399,15 @@ pub mod consumer_service_server {
                 "/timberline.v1.ConsumerService/FetchOnce" => {
                     #[allow(non_camel_case_types)]
                     struct FetchOnceSvc<T: ConsumerService>(pub Arc<T>);
-                    impl<T: ConsumerService> tonic::server::UnaryService<super::FetchOnceRequest> for FetchOnceSvc<T> {
+                    impl<
+                        T: ConsumerService,
+                    > tonic::server::UnaryService<super::FetchOnceRequest>
+                    for FetchOnceSvc<T> {
                         type Response = super::FetchOnceResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::FetchOnceRequest>,
@@ -1345,11 +1444,15 @@ pub mod consumer_service_server {
                 "/timberline.v1.ConsumerService/ListOffsets" => {
                     #[allow(non_camel_case_types)]
                     struct ListOffsetsSvc<T: ConsumerService>(pub Arc<T>);
-                    impl<T: ConsumerService> tonic::server::UnaryService<super::ListOffsetsRequest>
-                        for ListOffsetsSvc<T>
-                    {
+                    impl<
+                        T: ConsumerService,
+                    > tonic::server::UnaryService<super::ListOffsetsRequest>
+                    for ListOffsetsSvc<T> {
                         type Response = super::ListOffsetsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ListOffsetsRequest>,
@@ -1383,19 +1486,25 @@ pub mod consumer_service_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -1579,10 +1688,10 @@ pub mod metadata_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     #[derive(Debug, Clone)]
     pub struct MetadataServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1621,13 +1730,14 @@ pub mod metadata_service_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             MetadataServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -1665,19 +1775,25 @@ pub mod metadata_service_client {
         pub async fn get_metadata(
             &mut self,
             request: impl tonic::IntoRequest<super::GetMetadataRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetMetadataResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::GetMetadataResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.MetadataService/GetMetadata");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.MetadataService/GetMetadata",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.MetadataService",
-                "GetMetadata",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.MetadataService", "GetMetadata"));
             self.inner.unary(req, path, codec).await
         }
         /// Sends the full metadata immediately, and again on every change.
@@ -1688,18 +1804,23 @@ pub mod metadata_service_client {
             tonic::Response<tonic::codec::Streaming<super::WatchMetadataResponse>>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.MetadataService/WatchMetadata",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.MetadataService",
-                "WatchMetadata",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.MetadataService", "WatchMetadata"),
+                );
             self.inner.server_streaming(req, path, codec).await
         }
     }
@@ -1712,7 +1833,7 @@ pub mod metadata_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with MetadataServiceServer.
@@ -1721,17 +1842,24 @@ pub mod metadata_service_server {
         async fn get_metadata(
             &self,
             request: tonic::Request<super::GetMetadataRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetMetadataResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::GetMetadataResponse>,
+            tonic::Status,
+        >;
         /// Server streaming response type for the WatchMetadata method.
         type WatchMetadataStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::WatchMetadataResponse, tonic::Status>,
-            > + std::marker::Send
+            >
+            + std::marker::Send
             + 'static;
         /// Sends the full metadata immediately, and again on every change.
         async fn watch_metadata(
             &self,
             request: tonic::Request<super::WatchMetadataRequest>,
-        ) -> std::result::Result<tonic::Response<Self::WatchMetadataStream>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<Self::WatchMetadataStream>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct MetadataServiceServer<T> {
@@ -1754,7 +1882,10 @@ pub mod metadata_service_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -1809,11 +1940,15 @@ pub mod metadata_service_server {
                 "/timberline.v1.MetadataService/GetMetadata" => {
                     #[allow(non_camel_case_types)]
                     struct GetMetadataSvc<T: MetadataService>(pub Arc<T>);
-                    impl<T: MetadataService> tonic::server::UnaryService<super::GetMetadataRequest>
-                        for GetMetadataSvc<T>
-                    {
+                    impl<
+                        T: MetadataService,
+                    > tonic::server::UnaryService<super::GetMetadataRequest>
+                    for GetMetadataSvc<T> {
                         type Response = super::GetMetadataResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::GetMetadataRequest>,
@@ -1850,21 +1985,24 @@ pub mod metadata_service_server {
                 "/timberline.v1.MetadataService/WatchMetadata" => {
                     #[allow(non_camel_case_types)]
                     struct WatchMetadataSvc<T: MetadataService>(pub Arc<T>);
-                    impl<T: MetadataService>
-                        tonic::server::ServerStreamingService<super::WatchMetadataRequest>
-                        for WatchMetadataSvc<T>
-                    {
+                    impl<
+                        T: MetadataService,
+                    > tonic::server::ServerStreamingService<super::WatchMetadataRequest>
+                    for WatchMetadataSvc<T> {
                         type Response = super::WatchMetadataResponse;
                         type ResponseStream = T::WatchMetadataStream;
-                        type Future =
-                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::WatchMetadataRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as MetadataService>::watch_metadata(&inner, request).await
+                                <T as MetadataService>::watch_metadata(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -1891,19 +2029,25 @@ pub mod metadata_service_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -1938,8 +2082,10 @@ pub struct CreateTopicRequest {
     pub replication_factor: i32,
     /// Kafka topic configuration, such as `retention.ms`. Unknown and unsupported keys are rejected.
     #[prost(map = "string, string", tag = "5")]
-    pub config:
-        ::std::collections::HashMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
+    pub config: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     /// Validate the request without creating the topic.
     #[prost(bool, tag = "6")]
     pub validate_only: bool,
@@ -2915,10 +3061,10 @@ pub mod admin_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Every mutating call carries a request ID chosen by the caller (up to 64 bytes), and can be
     /// retried safely with the same ID.
     #[derive(Debug, Clone)]
@@ -2959,13 +3105,14 @@ pub mod admin_service_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             AdminServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -3003,14 +3150,22 @@ pub mod admin_service_client {
         pub async fn create_topic(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateTopicRequest>,
-        ) -> std::result::Result<tonic::Response<super::CreateTopicResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::CreateTopicResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/CreateTopic");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/CreateTopic",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "CreateTopic"));
@@ -3019,14 +3174,22 @@ pub mod admin_service_client {
         pub async fn delete_topic(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteTopicRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteTopicResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteTopicResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/DeleteTopic");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/DeleteTopic",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "DeleteTopic"));
@@ -3035,32 +3198,47 @@ pub mod admin_service_client {
         pub async fn add_partitions(
             &mut self,
             request: impl tonic::IntoRequest<super::AddPartitionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::AddPartitionsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::AddPartitionsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/AddPartitions");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/AddPartitions",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.AdminService",
-                "AddPartitions",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.AdminService", "AddPartitions"));
             self.inner.unary(req, path, codec).await
         }
         /// Advances the log start offset of partitions, permanently deleting earlier records.
         pub async fn trim_topic(
             &mut self,
             request: impl tonic::IntoRequest<super::TrimTopicRequest>,
-        ) -> std::result::Result<tonic::Response<super::TrimTopicResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::TrimTopicResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/TrimTopic");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/TrimTopic",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "TrimTopic"));
@@ -3069,14 +3247,22 @@ pub mod admin_service_client {
         pub async fn list_topics(
             &mut self,
             request: impl tonic::IntoRequest<super::ListTopicsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListTopicsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ListTopicsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/ListTopics");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/ListTopics",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "ListTopics"));
@@ -3085,50 +3271,70 @@ pub mod admin_service_client {
         pub async fn describe_topic(
             &mut self,
             request: impl tonic::IntoRequest<super::DescribeTopicRequest>,
-        ) -> std::result::Result<tonic::Response<super::DescribeTopicResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeTopicResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/DescribeTopic");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/DescribeTopic",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.AdminService",
-                "DescribeTopic",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.AdminService", "DescribeTopic"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn describe_config(
             &mut self,
             request: impl tonic::IntoRequest<super::DescribeConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::DescribeConfigResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeConfigResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/DescribeConfig");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/DescribeConfig",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.AdminService",
-                "DescribeConfig",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.AdminService", "DescribeConfig"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn alter_config(
             &mut self,
             request: impl tonic::IntoRequest<super::AlterConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlterConfigResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::AlterConfigResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/AlterConfig");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/AlterConfig",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "AlterConfig"));
@@ -3137,14 +3343,22 @@ pub mod admin_service_client {
         pub async fn cluster_info(
             &mut self,
             request: impl tonic::IntoRequest<super::ClusterInfoRequest>,
-        ) -> std::result::Result<tonic::Response<super::ClusterInfoResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ClusterInfoResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/ClusterInfo");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/ClusterInfo",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "ClusterInfo"));
@@ -3155,89 +3369,124 @@ pub mod admin_service_client {
         pub async fn move_partition(
             &mut self,
             request: impl tonic::IntoRequest<super::MovePartitionRequest>,
-        ) -> std::result::Result<tonic::Response<super::MovePartitionResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::MovePartitionResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/MovePartition");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/MovePartition",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.AdminService",
-                "MovePartition",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.AdminService", "MovePartition"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the reassignments in progress.
         pub async fn list_reassignments(
             &mut self,
             request: impl tonic::IntoRequest<super::ListReassignmentsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListReassignmentsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ListReassignmentsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/ListReassignments",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.AdminService",
-                "ListReassignments",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.AdminService", "ListReassignments"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Transfers a partition's leadership to another in-sync replica.
         pub async fn transfer_leader(
             &mut self,
             request: impl tonic::IntoRequest<super::TransferLeaderRequest>,
-        ) -> std::result::Result<tonic::Response<super::TransferLeaderResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::TransferLeaderResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/TransferLeader");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/TransferLeader",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.AdminService",
-                "TransferLeader",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.AdminService", "TransferLeader"));
             self.inner.unary(req, path, codec).await
         }
         /// Transfers leadership back to preferred leaders that are in sync.
         pub async fn elect_preferred(
             &mut self,
             request: impl tonic::IntoRequest<super::ElectPreferredRequest>,
-        ) -> std::result::Result<tonic::Response<super::ElectPreferredResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ElectPreferredResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/ElectPreferred");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/ElectPreferred",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.AdminService",
-                "ElectPreferred",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.AdminService", "ElectPreferred"));
             self.inner.unary(req, path, codec).await
         }
         /// Balances replicas across brokers with as few moves as possible.
         pub async fn balance(
             &mut self,
             request: impl tonic::IntoRequest<super::BalanceRequest>,
-        ) -> std::result::Result<tonic::Response<super::BalanceResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::BalanceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/Balance");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/Balance",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "Balance"));
@@ -3247,34 +3496,52 @@ pub mod admin_service_client {
         pub async fn force_recover_partition(
             &mut self,
             request: impl tonic::IntoRequest<super::ForceRecoverPartitionRequest>,
-        ) -> std::result::Result<tonic::Response<super::ForceRecoverPartitionResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ForceRecoverPartitionResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/ForceRecoverPartition",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.AdminService",
-                "ForceRecoverPartition",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "timberline.v1.AdminService",
+                        "ForceRecoverPartition",
+                    ),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Moves all leadership off a broker. The broker keeps its replicas but is assigned no new ones.
         pub async fn drain_broker(
             &mut self,
             request: impl tonic::IntoRequest<super::DrainBrokerRequest>,
-        ) -> std::result::Result<tonic::Response<super::DrainBrokerResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::DrainBrokerResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/DrainBroker");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/DrainBroker",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "DrainBroker"));
@@ -3284,70 +3551,99 @@ pub mod admin_service_client {
         pub async fn undrain_broker(
             &mut self,
             request: impl tonic::IntoRequest<super::UndrainBrokerRequest>,
-        ) -> std::result::Result<tonic::Response<super::UndrainBrokerResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::UndrainBrokerResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/UndrainBroker");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/UndrainBroker",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.AdminService",
-                "UndrainBroker",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.AdminService", "UndrainBroker"));
             self.inner.unary(req, path, codec).await
         }
         /// Moves all replicas off a broker so that the broker can be removed.
         pub async fn decommission_broker(
             &mut self,
             request: impl tonic::IntoRequest<super::DecommissionBrokerRequest>,
-        ) -> std::result::Result<tonic::Response<super::DecommissionBrokerResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::DecommissionBrokerResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/DecommissionBroker",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.AdminService",
-                "DecommissionBroker",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.AdminService", "DecommissionBroker"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Removes a decommissioned broker from the cluster. The broker must have no replicas left.
         pub async fn remove_broker(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveBrokerRequest>,
-        ) -> std::result::Result<tonic::Response<super::RemoveBrokerResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveBrokerResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/RemoveBroker");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/RemoveBroker",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.AdminService",
-                "RemoveBroker",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.AdminService", "RemoveBroker"));
             self.inner.unary(req, path, codec).await
         }
         /// Reports whether every partition would keep an in-sync majority if the given broker stopped now.
         pub async fn can_stop(
             &mut self,
             request: impl tonic::IntoRequest<super::CanStopRequest>,
-        ) -> std::result::Result<tonic::Response<super::CanStopResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::CanStopResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/CanStop");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/CanStop",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "CanStop"));
@@ -3357,73 +3653,101 @@ pub mod admin_service_client {
         pub async fn set_feature_level(
             &mut self,
             request: impl tonic::IntoRequest<super::SetFeatureLevelRequest>,
-        ) -> std::result::Result<tonic::Response<super::SetFeatureLevelResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::SetFeatureLevelResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/SetFeatureLevel");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/SetFeatureLevel",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.AdminService",
-                "SetFeatureLevel",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.AdminService", "SetFeatureLevel"),
+                );
             self.inner.unary(req, path, codec).await
         }
         pub async fn get_operation(
             &mut self,
             request: impl tonic::IntoRequest<super::GetOperationRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetOperationResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::GetOperationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/GetOperation");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/GetOperation",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.AdminService",
-                "GetOperation",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.AdminService", "GetOperation"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn list_operations(
             &mut self,
             request: impl tonic::IntoRequest<super::ListOperationsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListOperationsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ListOperationsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/ListOperations");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/ListOperations",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.AdminService",
-                "ListOperations",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.AdminService", "ListOperations"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn cancel_operation(
             &mut self,
             request: impl tonic::IntoRequest<super::CancelOperationRequest>,
-        ) -> std::result::Result<tonic::Response<super::CancelOperationResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::CancelOperationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/CancelOperation");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/CancelOperation",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.AdminService",
-                "CancelOperation",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.AdminService", "CancelOperation"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Lists events that this broker has observed since it started, such as elections won and peers
@@ -3431,14 +3755,22 @@ pub mod admin_service_client {
         pub async fn list_events(
             &mut self,
             request: impl tonic::IntoRequest<super::ListEventsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListEventsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ListEventsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AdminService/ListEvents");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/ListEvents",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "ListEvents"));
@@ -3454,7 +3786,7 @@ pub mod admin_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with AdminServiceServer.
@@ -3463,61 +3795,100 @@ pub mod admin_service_server {
         async fn create_topic(
             &self,
             request: tonic::Request<super::CreateTopicRequest>,
-        ) -> std::result::Result<tonic::Response<super::CreateTopicResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::CreateTopicResponse>,
+            tonic::Status,
+        >;
         async fn delete_topic(
             &self,
             request: tonic::Request<super::DeleteTopicRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteTopicResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteTopicResponse>,
+            tonic::Status,
+        >;
         async fn add_partitions(
             &self,
             request: tonic::Request<super::AddPartitionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::AddPartitionsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::AddPartitionsResponse>,
+            tonic::Status,
+        >;
         /// Advances the log start offset of partitions, permanently deleting earlier records.
         async fn trim_topic(
             &self,
             request: tonic::Request<super::TrimTopicRequest>,
-        ) -> std::result::Result<tonic::Response<super::TrimTopicResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::TrimTopicResponse>,
+            tonic::Status,
+        >;
         async fn list_topics(
             &self,
             request: tonic::Request<super::ListTopicsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListTopicsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListTopicsResponse>,
+            tonic::Status,
+        >;
         async fn describe_topic(
             &self,
             request: tonic::Request<super::DescribeTopicRequest>,
-        ) -> std::result::Result<tonic::Response<super::DescribeTopicResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeTopicResponse>,
+            tonic::Status,
+        >;
         async fn describe_config(
             &self,
             request: tonic::Request<super::DescribeConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::DescribeConfigResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeConfigResponse>,
+            tonic::Status,
+        >;
         async fn alter_config(
             &self,
             request: tonic::Request<super::AlterConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlterConfigResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::AlterConfigResponse>,
+            tonic::Status,
+        >;
         async fn cluster_info(
             &self,
             request: tonic::Request<super::ClusterInfoRequest>,
-        ) -> std::result::Result<tonic::Response<super::ClusterInfoResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ClusterInfoResponse>,
+            tonic::Status,
+        >;
         /// Moves the replicas of a partition to other brokers, or makes another of its replicas the
         /// preferred leader.
         async fn move_partition(
             &self,
             request: tonic::Request<super::MovePartitionRequest>,
-        ) -> std::result::Result<tonic::Response<super::MovePartitionResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::MovePartitionResponse>,
+            tonic::Status,
+        >;
         /// Lists the reassignments in progress.
         async fn list_reassignments(
             &self,
             request: tonic::Request<super::ListReassignmentsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListReassignmentsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListReassignmentsResponse>,
+            tonic::Status,
+        >;
         /// Transfers a partition's leadership to another in-sync replica.
         async fn transfer_leader(
             &self,
             request: tonic::Request<super::TransferLeaderRequest>,
-        ) -> std::result::Result<tonic::Response<super::TransferLeaderResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::TransferLeaderResponse>,
+            tonic::Status,
+        >;
         /// Transfers leadership back to preferred leaders that are in sync.
         async fn elect_preferred(
             &self,
             request: tonic::Request<super::ElectPreferredRequest>,
-        ) -> std::result::Result<tonic::Response<super::ElectPreferredResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ElectPreferredResponse>,
+            tonic::Status,
+        >;
         /// Balances replicas across brokers with as few moves as possible.
         async fn balance(
             &self,
@@ -3527,27 +3898,42 @@ pub mod admin_service_server {
         async fn force_recover_partition(
             &self,
             request: tonic::Request<super::ForceRecoverPartitionRequest>,
-        ) -> std::result::Result<tonic::Response<super::ForceRecoverPartitionResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ForceRecoverPartitionResponse>,
+            tonic::Status,
+        >;
         /// Moves all leadership off a broker. The broker keeps its replicas but is assigned no new ones.
         async fn drain_broker(
             &self,
             request: tonic::Request<super::DrainBrokerRequest>,
-        ) -> std::result::Result<tonic::Response<super::DrainBrokerResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DrainBrokerResponse>,
+            tonic::Status,
+        >;
         /// Reactivates a draining or decommissioning broker. Completed moves are not reverted.
         async fn undrain_broker(
             &self,
             request: tonic::Request<super::UndrainBrokerRequest>,
-        ) -> std::result::Result<tonic::Response<super::UndrainBrokerResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::UndrainBrokerResponse>,
+            tonic::Status,
+        >;
         /// Moves all replicas off a broker so that the broker can be removed.
         async fn decommission_broker(
             &self,
             request: tonic::Request<super::DecommissionBrokerRequest>,
-        ) -> std::result::Result<tonic::Response<super::DecommissionBrokerResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DecommissionBrokerResponse>,
+            tonic::Status,
+        >;
         /// Removes a decommissioned broker from the cluster. The broker must have no replicas left.
         async fn remove_broker(
             &self,
             request: tonic::Request<super::RemoveBrokerRequest>,
-        ) -> std::result::Result<tonic::Response<super::RemoveBrokerResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveBrokerResponse>,
+            tonic::Status,
+        >;
         /// Reports whether every partition would keep an in-sync majority if the given broker stopped now.
         async fn can_stop(
             &self,
@@ -3557,25 +3943,40 @@ pub mod admin_service_server {
         async fn set_feature_level(
             &self,
             request: tonic::Request<super::SetFeatureLevelRequest>,
-        ) -> std::result::Result<tonic::Response<super::SetFeatureLevelResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::SetFeatureLevelResponse>,
+            tonic::Status,
+        >;
         async fn get_operation(
             &self,
             request: tonic::Request<super::GetOperationRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetOperationResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::GetOperationResponse>,
+            tonic::Status,
+        >;
         async fn list_operations(
             &self,
             request: tonic::Request<super::ListOperationsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListOperationsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListOperationsResponse>,
+            tonic::Status,
+        >;
         async fn cancel_operation(
             &self,
             request: tonic::Request<super::CancelOperationRequest>,
-        ) -> std::result::Result<tonic::Response<super::CancelOperationResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::CancelOperationResponse>,
+            tonic::Status,
+        >;
         /// Lists events that this broker has observed since it started, such as elections won and peers
         /// lost. Query every broker to cover the cluster.
         async fn list_events(
             &self,
             request: tonic::Request<super::ListEventsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListEventsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListEventsResponse>,
+            tonic::Status,
+        >;
     }
     /// Every mutating call carries a request ID chosen by the caller (up to 64 bytes), and can be
     /// retried safely with the same ID.
@@ -3600,7 +4001,10 @@ pub mod admin_service_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -3655,9 +4059,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/CreateTopic" => {
                     #[allow(non_camel_case_types)]
                     struct CreateTopicSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::CreateTopicRequest> for CreateTopicSvc<T> {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::CreateTopicRequest>
+                    for CreateTopicSvc<T> {
                         type Response = super::CreateTopicResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::CreateTopicRequest>,
@@ -3694,9 +4104,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/DeleteTopic" => {
                     #[allow(non_camel_case_types)]
                     struct DeleteTopicSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::DeleteTopicRequest> for DeleteTopicSvc<T> {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::DeleteTopicRequest>
+                    for DeleteTopicSvc<T> {
                         type Response = super::DeleteTopicResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::DeleteTopicRequest>,
@@ -3733,11 +4149,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/AddPartitions" => {
                     #[allow(non_camel_case_types)]
                     struct AddPartitionsSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::AddPartitionsRequest>
-                        for AddPartitionsSvc<T>
-                    {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::AddPartitionsRequest>
+                    for AddPartitionsSvc<T> {
                         type Response = super::AddPartitionsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AddPartitionsRequest>,
@@ -3774,9 +4194,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/TrimTopic" => {
                     #[allow(non_camel_case_types)]
                     struct TrimTopicSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::TrimTopicRequest> for TrimTopicSvc<T> {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::TrimTopicRequest>
+                    for TrimTopicSvc<T> {
                         type Response = super::TrimTopicResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::TrimTopicRequest>,
@@ -3813,9 +4239,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/ListTopics" => {
                     #[allow(non_camel_case_types)]
                     struct ListTopicsSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::ListTopicsRequest> for ListTopicsSvc<T> {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::ListTopicsRequest>
+                    for ListTopicsSvc<T> {
                         type Response = super::ListTopicsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ListTopicsRequest>,
@@ -3852,11 +4284,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/DescribeTopic" => {
                     #[allow(non_camel_case_types)]
                     struct DescribeTopicSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::DescribeTopicRequest>
-                        for DescribeTopicSvc<T>
-                    {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::DescribeTopicRequest>
+                    for DescribeTopicSvc<T> {
                         type Response = super::DescribeTopicResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::DescribeTopicRequest>,
@@ -3893,11 +4329,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/DescribeConfig" => {
                     #[allow(non_camel_case_types)]
                     struct DescribeConfigSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::DescribeConfigRequest>
-                        for DescribeConfigSvc<T>
-                    {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::DescribeConfigRequest>
+                    for DescribeConfigSvc<T> {
                         type Response = super::DescribeConfigResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::DescribeConfigRequest>,
@@ -3934,9 +4374,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/AlterConfig" => {
                     #[allow(non_camel_case_types)]
                     struct AlterConfigSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::AlterConfigRequest> for AlterConfigSvc<T> {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::AlterConfigRequest>
+                    for AlterConfigSvc<T> {
                         type Response = super::AlterConfigResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AlterConfigRequest>,
@@ -3973,9 +4419,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/ClusterInfo" => {
                     #[allow(non_camel_case_types)]
                     struct ClusterInfoSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::ClusterInfoRequest> for ClusterInfoSvc<T> {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::ClusterInfoRequest>
+                    for ClusterInfoSvc<T> {
                         type Response = super::ClusterInfoResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ClusterInfoRequest>,
@@ -4012,11 +4464,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/MovePartition" => {
                     #[allow(non_camel_case_types)]
                     struct MovePartitionSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::MovePartitionRequest>
-                        for MovePartitionSvc<T>
-                    {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::MovePartitionRequest>
+                    for MovePartitionSvc<T> {
                         type Response = super::MovePartitionResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::MovePartitionRequest>,
@@ -4053,19 +4509,23 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/ListReassignments" => {
                     #[allow(non_camel_case_types)]
                     struct ListReassignmentsSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService>
-                        tonic::server::UnaryService<super::ListReassignmentsRequest>
-                        for ListReassignmentsSvc<T>
-                    {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::ListReassignmentsRequest>
+                    for ListReassignmentsSvc<T> {
                         type Response = super::ListReassignmentsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ListReassignmentsRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as AdminService>::list_reassignments(&inner, request).await
+                                <T as AdminService>::list_reassignments(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -4095,11 +4555,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/TransferLeader" => {
                     #[allow(non_camel_case_types)]
                     struct TransferLeaderSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::TransferLeaderRequest>
-                        for TransferLeaderSvc<T>
-                    {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::TransferLeaderRequest>
+                    for TransferLeaderSvc<T> {
                         type Response = super::TransferLeaderResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::TransferLeaderRequest>,
@@ -4136,11 +4600,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/ElectPreferred" => {
                     #[allow(non_camel_case_types)]
                     struct ElectPreferredSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::ElectPreferredRequest>
-                        for ElectPreferredSvc<T>
-                    {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::ElectPreferredRequest>
+                    for ElectPreferredSvc<T> {
                         type Response = super::ElectPreferredResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ElectPreferredRequest>,
@@ -4177,16 +4645,23 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/Balance" => {
                     #[allow(non_camel_case_types)]
                     struct BalanceSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::BalanceRequest> for BalanceSvc<T> {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::BalanceRequest>
+                    for BalanceSvc<T> {
                         type Response = super::BalanceResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::BalanceRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as AdminService>::balance(&inner, request).await };
+                            let fut = async move {
+                                <T as AdminService>::balance(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4215,19 +4690,26 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/ForceRecoverPartition" => {
                     #[allow(non_camel_case_types)]
                     struct ForceRecoverPartitionSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService>
-                        tonic::server::UnaryService<super::ForceRecoverPartitionRequest>
-                        for ForceRecoverPartitionSvc<T>
-                    {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::ForceRecoverPartitionRequest>
+                    for ForceRecoverPartitionSvc<T> {
                         type Response = super::ForceRecoverPartitionResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ForceRecoverPartitionRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as AdminService>::force_recover_partition(&inner, request).await
+                                <T as AdminService>::force_recover_partition(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -4257,9 +4739,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/DrainBroker" => {
                     #[allow(non_camel_case_types)]
                     struct DrainBrokerSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::DrainBrokerRequest> for DrainBrokerSvc<T> {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::DrainBrokerRequest>
+                    for DrainBrokerSvc<T> {
                         type Response = super::DrainBrokerResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::DrainBrokerRequest>,
@@ -4296,11 +4784,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/UndrainBroker" => {
                     #[allow(non_camel_case_types)]
                     struct UndrainBrokerSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::UndrainBrokerRequest>
-                        for UndrainBrokerSvc<T>
-                    {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::UndrainBrokerRequest>
+                    for UndrainBrokerSvc<T> {
                         type Response = super::UndrainBrokerResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::UndrainBrokerRequest>,
@@ -4337,19 +4829,23 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/DecommissionBroker" => {
                     #[allow(non_camel_case_types)]
                     struct DecommissionBrokerSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService>
-                        tonic::server::UnaryService<super::DecommissionBrokerRequest>
-                        for DecommissionBrokerSvc<T>
-                    {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::DecommissionBrokerRequest>
+                    for DecommissionBrokerSvc<T> {
                         type Response = super::DecommissionBrokerResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::DecommissionBrokerRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as AdminService>::decommission_broker(&inner, request).await
+                                <T as AdminService>::decommission_broker(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -4379,11 +4875,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/RemoveBroker" => {
                     #[allow(non_camel_case_types)]
                     struct RemoveBrokerSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::RemoveBrokerRequest>
-                        for RemoveBrokerSvc<T>
-                    {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::RemoveBrokerRequest>
+                    for RemoveBrokerSvc<T> {
                         type Response = super::RemoveBrokerResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::RemoveBrokerRequest>,
@@ -4420,16 +4920,23 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/CanStop" => {
                     #[allow(non_camel_case_types)]
                     struct CanStopSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::CanStopRequest> for CanStopSvc<T> {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::CanStopRequest>
+                    for CanStopSvc<T> {
                         type Response = super::CanStopResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::CanStopRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as AdminService>::can_stop(&inner, request).await };
+                            let fut = async move {
+                                <T as AdminService>::can_stop(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4458,18 +4965,23 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/SetFeatureLevel" => {
                     #[allow(non_camel_case_types)]
                     struct SetFeatureLevelSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::SetFeatureLevelRequest>
-                        for SetFeatureLevelSvc<T>
-                    {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::SetFeatureLevelRequest>
+                    for SetFeatureLevelSvc<T> {
                         type Response = super::SetFeatureLevelResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::SetFeatureLevelRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as AdminService>::set_feature_level(&inner, request).await
+                                <T as AdminService>::set_feature_level(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -4499,11 +5011,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/GetOperation" => {
                     #[allow(non_camel_case_types)]
                     struct GetOperationSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::GetOperationRequest>
-                        for GetOperationSvc<T>
-                    {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::GetOperationRequest>
+                    for GetOperationSvc<T> {
                         type Response = super::GetOperationResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::GetOperationRequest>,
@@ -4540,11 +5056,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/ListOperations" => {
                     #[allow(non_camel_case_types)]
                     struct ListOperationsSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::ListOperationsRequest>
-                        for ListOperationsSvc<T>
-                    {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::ListOperationsRequest>
+                    for ListOperationsSvc<T> {
                         type Response = super::ListOperationsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ListOperationsRequest>,
@@ -4581,11 +5101,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/CancelOperation" => {
                     #[allow(non_camel_case_types)]
                     struct CancelOperationSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::CancelOperationRequest>
-                        for CancelOperationSvc<T>
-                    {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::CancelOperationRequest>
+                    for CancelOperationSvc<T> {
                         type Response = super::CancelOperationResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::CancelOperationRequest>,
@@ -4622,9 +5146,15 @@ pub mod admin_service_server {
                 "/timberline.v1.AdminService/ListEvents" => {
                     #[allow(non_camel_case_types)]
                     struct ListEventsSvc<T: AdminService>(pub Arc<T>);
-                    impl<T: AdminService> tonic::server::UnaryService<super::ListEventsRequest> for ListEventsSvc<T> {
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::ListEventsRequest>
+                    for ListEventsSvc<T> {
                         type Response = super::ListEventsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ListEventsRequest>,
@@ -4658,19 +5188,25 @@ pub mod admin_service_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -5350,10 +5886,10 @@ pub mod group_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// A group's coordinator is the leader of the group's partition of the internal groups topic. Other
     /// brokers forward all calls to it, except Join and FindCoordinator.
     #[derive(Debug, Clone)]
@@ -5394,13 +5930,14 @@ pub mod group_service_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             GroupServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -5439,19 +5976,27 @@ pub mod group_service_client {
         pub async fn find_coordinator(
             &mut self,
             request: impl tonic::IntoRequest<super::FindCoordinatorRequest>,
-        ) -> std::result::Result<tonic::Response<super::FindCoordinatorResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::FindCoordinatorResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.GroupService/FindCoordinator");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.GroupService/FindCoordinator",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.GroupService",
-                "FindCoordinator",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.GroupService", "FindCoordinator"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Joins a group. The member sends heartbeats and acknowledges released partitions, and the
@@ -5463,11 +6008,18 @@ pub mod group_service_client {
             tonic::Response<tonic::codec::Streaming<super::JoinResponse>>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/timberline.v1.GroupService/Join");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.GroupService/Join",
+            );
             let mut req = request.into_streaming_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.GroupService", "Join"));
@@ -5478,11 +6030,18 @@ pub mod group_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::CommitRequest>,
         ) -> std::result::Result<tonic::Response<super::CommitResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/timberline.v1.GroupService/Commit");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.GroupService/Commit",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.GroupService", "Commit"));
@@ -5493,52 +6052,72 @@ pub mod group_service_client {
         pub async fn fetch_offsets(
             &mut self,
             request: impl tonic::IntoRequest<super::FetchOffsetsRequest>,
-        ) -> std::result::Result<tonic::Response<super::FetchOffsetsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::FetchOffsetsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.GroupService/FetchOffsets");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.GroupService/FetchOffsets",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.GroupService",
-                "FetchOffsets",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.GroupService", "FetchOffsets"));
             self.inner.unary(req, path, codec).await
         }
         /// Resets the committed offsets of an empty group.
         pub async fn reset_offsets(
             &mut self,
             request: impl tonic::IntoRequest<super::ResetOffsetsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ResetOffsetsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ResetOffsetsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.GroupService/ResetOffsets");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.GroupService/ResetOffsets",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.GroupService",
-                "ResetOffsets",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.GroupService", "ResetOffsets"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the groups managed by all coordinators.
         pub async fn list_groups(
             &mut self,
             request: impl tonic::IntoRequest<super::ListGroupsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListGroupsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ListGroupsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.GroupService/ListGroups");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.GroupService/ListGroups",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.GroupService", "ListGroups"));
@@ -5548,52 +6127,72 @@ pub mod group_service_client {
         pub async fn describe_group(
             &mut self,
             request: impl tonic::IntoRequest<super::DescribeGroupRequest>,
-        ) -> std::result::Result<tonic::Response<super::DescribeGroupResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeGroupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.GroupService/DescribeGroup");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.GroupService/DescribeGroup",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.GroupService",
-                "DescribeGroup",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.GroupService", "DescribeGroup"));
             self.inner.unary(req, path, codec).await
         }
         /// Diagnoses why a group lags.
         pub async fn explain_group(
             &mut self,
             request: impl tonic::IntoRequest<super::ExplainGroupRequest>,
-        ) -> std::result::Result<tonic::Response<super::ExplainGroupResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainGroupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.GroupService/ExplainGroup");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.GroupService/ExplainGroup",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.GroupService",
-                "ExplainGroup",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.GroupService", "ExplainGroup"));
             self.inner.unary(req, path, codec).await
         }
         /// Deletes a group and its committed offsets. The group must have no members.
         pub async fn delete_group(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteGroupRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteGroupResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteGroupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.GroupService/DeleteGroup");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.GroupService/DeleteGroup",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.GroupService", "DeleteGroup"));
@@ -5603,33 +6202,47 @@ pub mod group_service_client {
         pub async fn delete_offsets(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteOffsetsRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteOffsetsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteOffsetsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.GroupService/DeleteOffsets");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.GroupService/DeleteOffsets",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.GroupService",
-                "DeleteOffsets",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.GroupService", "DeleteOffsets"));
             self.inner.unary(req, path, codec).await
         }
         /// Restores a damaged group from its readable committed offsets. Has no effect on a healthy group.
         pub async fn repair_group(
             &mut self,
             request: impl tonic::IntoRequest<super::RepairGroupRequest>,
-        ) -> std::result::Result<tonic::Response<super::RepairGroupResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::RepairGroupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.GroupService/RepairGroup");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.GroupService/RepairGroup",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.GroupService", "RepairGroup"));
@@ -5645,7 +6258,7 @@ pub mod group_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with GroupServiceServer.
@@ -5655,11 +6268,15 @@ pub mod group_service_server {
         async fn find_coordinator(
             &self,
             request: tonic::Request<super::FindCoordinatorRequest>,
-        ) -> std::result::Result<tonic::Response<super::FindCoordinatorResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::FindCoordinatorResponse>,
+            tonic::Status,
+        >;
         /// Server streaming response type for the Join method.
         type JoinStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::JoinResponse, tonic::Status>,
-            > + std::marker::Send
+            >
+            + std::marker::Send
             + 'static;
         /// Joins a group. The member sends heartbeats and acknowledges released partitions, and the
         /// coordinator sends assignments. Must be sent to the coordinator.
@@ -5677,42 +6294,66 @@ pub mod group_service_server {
         async fn fetch_offsets(
             &self,
             request: tonic::Request<super::FetchOffsetsRequest>,
-        ) -> std::result::Result<tonic::Response<super::FetchOffsetsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::FetchOffsetsResponse>,
+            tonic::Status,
+        >;
         /// Resets the committed offsets of an empty group.
         async fn reset_offsets(
             &self,
             request: tonic::Request<super::ResetOffsetsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ResetOffsetsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ResetOffsetsResponse>,
+            tonic::Status,
+        >;
         /// Lists the groups managed by all coordinators.
         async fn list_groups(
             &self,
             request: tonic::Request<super::ListGroupsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListGroupsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListGroupsResponse>,
+            tonic::Status,
+        >;
         /// Returns the members, assignments, committed offsets and lag of one group.
         async fn describe_group(
             &self,
             request: tonic::Request<super::DescribeGroupRequest>,
-        ) -> std::result::Result<tonic::Response<super::DescribeGroupResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeGroupResponse>,
+            tonic::Status,
+        >;
         /// Diagnoses why a group lags.
         async fn explain_group(
             &self,
             request: tonic::Request<super::ExplainGroupRequest>,
-        ) -> std::result::Result<tonic::Response<super::ExplainGroupResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainGroupResponse>,
+            tonic::Status,
+        >;
         /// Deletes a group and its committed offsets. The group must have no members.
         async fn delete_group(
             &self,
             request: tonic::Request<super::DeleteGroupRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteGroupResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteGroupResponse>,
+            tonic::Status,
+        >;
         /// Deletes committed offsets for topics to which no member subscribes.
         async fn delete_offsets(
             &self,
             request: tonic::Request<super::DeleteOffsetsRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteOffsetsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteOffsetsResponse>,
+            tonic::Status,
+        >;
         /// Restores a damaged group from its readable committed offsets. Has no effect on a healthy group.
         async fn repair_group(
             &self,
             request: tonic::Request<super::RepairGroupRequest>,
-        ) -> std::result::Result<tonic::Response<super::RepairGroupResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::RepairGroupResponse>,
+            tonic::Status,
+        >;
     }
     /// A group's coordinator is the leader of the group's partition of the internal groups topic. Other
     /// brokers forward all calls to it, except Join and FindCoordinator.
@@ -5737,7 +6378,10 @@ pub mod group_service_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -5792,11 +6436,15 @@ pub mod group_service_server {
                 "/timberline.v1.GroupService/FindCoordinator" => {
                     #[allow(non_camel_case_types)]
                     struct FindCoordinatorSvc<T: GroupService>(pub Arc<T>);
-                    impl<T: GroupService> tonic::server::UnaryService<super::FindCoordinatorRequest>
-                        for FindCoordinatorSvc<T>
-                    {
+                    impl<
+                        T: GroupService,
+                    > tonic::server::UnaryService<super::FindCoordinatorRequest>
+                    for FindCoordinatorSvc<T> {
                         type Response = super::FindCoordinatorResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::FindCoordinatorRequest>,
@@ -5833,18 +6481,24 @@ pub mod group_service_server {
                 "/timberline.v1.GroupService/Join" => {
                     #[allow(non_camel_case_types)]
                     struct JoinSvc<T: GroupService>(pub Arc<T>);
-                    impl<T: GroupService> tonic::server::StreamingService<super::JoinRequest> for JoinSvc<T> {
+                    impl<
+                        T: GroupService,
+                    > tonic::server::StreamingService<super::JoinRequest>
+                    for JoinSvc<T> {
                         type Response = super::JoinResponse;
                         type ResponseStream = T::JoinStream;
-                        type Future =
-                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<tonic::Streaming<super::JoinRequest>>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as GroupService>::join(&inner, request).await };
+                            let fut = async move {
+                                <T as GroupService>::join(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -5873,16 +6527,23 @@ pub mod group_service_server {
                 "/timberline.v1.GroupService/Commit" => {
                     #[allow(non_camel_case_types)]
                     struct CommitSvc<T: GroupService>(pub Arc<T>);
-                    impl<T: GroupService> tonic::server::UnaryService<super::CommitRequest> for CommitSvc<T> {
+                    impl<
+                        T: GroupService,
+                    > tonic::server::UnaryService<super::CommitRequest>
+                    for CommitSvc<T> {
                         type Response = super::CommitResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::CommitRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as GroupService>::commit(&inner, request).await };
+                            let fut = async move {
+                                <T as GroupService>::commit(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -5911,11 +6572,15 @@ pub mod group_service_server {
                 "/timberline.v1.GroupService/FetchOffsets" => {
                     #[allow(non_camel_case_types)]
                     struct FetchOffsetsSvc<T: GroupService>(pub Arc<T>);
-                    impl<T: GroupService> tonic::server::UnaryService<super::FetchOffsetsRequest>
-                        for FetchOffsetsSvc<T>
-                    {
+                    impl<
+                        T: GroupService,
+                    > tonic::server::UnaryService<super::FetchOffsetsRequest>
+                    for FetchOffsetsSvc<T> {
                         type Response = super::FetchOffsetsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::FetchOffsetsRequest>,
@@ -5952,11 +6617,15 @@ pub mod group_service_server {
                 "/timberline.v1.GroupService/ResetOffsets" => {
                     #[allow(non_camel_case_types)]
                     struct ResetOffsetsSvc<T: GroupService>(pub Arc<T>);
-                    impl<T: GroupService> tonic::server::UnaryService<super::ResetOffsetsRequest>
-                        for ResetOffsetsSvc<T>
-                    {
+                    impl<
+                        T: GroupService,
+                    > tonic::server::UnaryService<super::ResetOffsetsRequest>
+                    for ResetOffsetsSvc<T> {
                         type Response = super::ResetOffsetsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ResetOffsetsRequest>,
@@ -5993,9 +6662,15 @@ pub mod group_service_server {
                 "/timberline.v1.GroupService/ListGroups" => {
                     #[allow(non_camel_case_types)]
                     struct ListGroupsSvc<T: GroupService>(pub Arc<T>);
-                    impl<T: GroupService> tonic::server::UnaryService<super::ListGroupsRequest> for ListGroupsSvc<T> {
+                    impl<
+                        T: GroupService,
+                    > tonic::server::UnaryService<super::ListGroupsRequest>
+                    for ListGroupsSvc<T> {
                         type Response = super::ListGroupsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ListGroupsRequest>,
@@ -6032,11 +6707,15 @@ pub mod group_service_server {
                 "/timberline.v1.GroupService/DescribeGroup" => {
                     #[allow(non_camel_case_types)]
                     struct DescribeGroupSvc<T: GroupService>(pub Arc<T>);
-                    impl<T: GroupService> tonic::server::UnaryService<super::DescribeGroupRequest>
-                        for DescribeGroupSvc<T>
-                    {
+                    impl<
+                        T: GroupService,
+                    > tonic::server::UnaryService<super::DescribeGroupRequest>
+                    for DescribeGroupSvc<T> {
                         type Response = super::DescribeGroupResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::DescribeGroupRequest>,
@@ -6073,11 +6752,15 @@ pub mod group_service_server {
                 "/timberline.v1.GroupService/ExplainGroup" => {
                     #[allow(non_camel_case_types)]
                     struct ExplainGroupSvc<T: GroupService>(pub Arc<T>);
-                    impl<T: GroupService> tonic::server::UnaryService<super::ExplainGroupRequest>
-                        for ExplainGroupSvc<T>
-                    {
+                    impl<
+                        T: GroupService,
+                    > tonic::server::UnaryService<super::ExplainGroupRequest>
+                    for ExplainGroupSvc<T> {
                         type Response = super::ExplainGroupResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ExplainGroupRequest>,
@@ -6114,9 +6797,15 @@ pub mod group_service_server {
                 "/timberline.v1.GroupService/DeleteGroup" => {
                     #[allow(non_camel_case_types)]
                     struct DeleteGroupSvc<T: GroupService>(pub Arc<T>);
-                    impl<T: GroupService> tonic::server::UnaryService<super::DeleteGroupRequest> for DeleteGroupSvc<T> {
+                    impl<
+                        T: GroupService,
+                    > tonic::server::UnaryService<super::DeleteGroupRequest>
+                    for DeleteGroupSvc<T> {
                         type Response = super::DeleteGroupResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::DeleteGroupRequest>,
@@ -6153,11 +6842,15 @@ pub mod group_service_server {
                 "/timberline.v1.GroupService/DeleteOffsets" => {
                     #[allow(non_camel_case_types)]
                     struct DeleteOffsetsSvc<T: GroupService>(pub Arc<T>);
-                    impl<T: GroupService> tonic::server::UnaryService<super::DeleteOffsetsRequest>
-                        for DeleteOffsetsSvc<T>
-                    {
+                    impl<
+                        T: GroupService,
+                    > tonic::server::UnaryService<super::DeleteOffsetsRequest>
+                    for DeleteOffsetsSvc<T> {
                         type Response = super::DeleteOffsetsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::DeleteOffsetsRequest>,
@@ -6194,9 +6887,15 @@ pub mod group_service_server {
                 "/timberline.v1.GroupService/RepairGroup" => {
                     #[allow(non_camel_case_types)]
                     struct RepairGroupSvc<T: GroupService>(pub Arc<T>);
-                    impl<T: GroupService> tonic::server::UnaryService<super::RepairGroupRequest> for RepairGroupSvc<T> {
+                    impl<
+                        T: GroupService,
+                    > tonic::server::UnaryService<super::RepairGroupRequest>
+                    for RepairGroupSvc<T> {
                         type Response = super::RepairGroupResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::RepairGroupRequest>,
@@ -6230,19 +6929,25 @@ pub mod group_service_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -6573,10 +7278,10 @@ pub mod access_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     #[derive(Debug, Clone)]
     pub struct AccessServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -6615,13 +7320,14 @@ pub mod access_service_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             AccessServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -6660,13 +7366,22 @@ pub mod access_service_client {
         pub async fn alter_user(
             &mut self,
             request: impl tonic::IntoRequest<super::AlterUserRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlterUserResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::AlterUserResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AccessService/AlterUser");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AccessService/AlterUser",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AccessService", "AlterUser"));
@@ -6675,13 +7390,22 @@ pub mod access_service_client {
         pub async fn list_users(
             &mut self,
             request: impl tonic::IntoRequest<super::ListUsersRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListUsersResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ListUsersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AccessService/ListUsers");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AccessService/ListUsers",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AccessService", "ListUsers"));
@@ -6691,13 +7415,22 @@ pub mod access_service_client {
         pub async fn alter_acls(
             &mut self,
             request: impl tonic::IntoRequest<super::AlterAclsRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlterAclsResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::AlterAclsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AccessService/AlterAcls");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AccessService/AlterAcls",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AccessService", "AlterAcls"));
@@ -6706,13 +7439,22 @@ pub mod access_service_client {
         pub async fn list_acls(
             &mut self,
             request: impl tonic::IntoRequest<super::ListAclsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListAclsResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ListAclsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AccessService/ListAcls");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AccessService/ListAcls",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AccessService", "ListAcls"));
@@ -6722,14 +7464,22 @@ pub mod access_service_client {
         pub async fn alter_quota(
             &mut self,
             request: impl tonic::IntoRequest<super::AlterQuotaRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlterQuotaResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::AlterQuotaResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AccessService/AlterQuota");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AccessService/AlterQuota",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AccessService", "AlterQuota"));
@@ -6738,14 +7488,22 @@ pub mod access_service_client {
         pub async fn list_quotas(
             &mut self,
             request: impl tonic::IntoRequest<super::ListQuotasRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListQuotasResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ListQuotasResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AccessService/ListQuotas");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AccessService/ListQuotas",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AccessService", "ListQuotas"));
@@ -6755,19 +7513,25 @@ pub mod access_service_client {
         pub async fn explain_access(
             &mut self,
             request: impl tonic::IntoRequest<super::ExplainAccessRequest>,
-        ) -> std::result::Result<tonic::Response<super::ExplainAccessResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainAccessResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.AccessService/ExplainAccess");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AccessService/ExplainAccess",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.AccessService",
-                "ExplainAccess",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.AccessService", "ExplainAccess"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -6780,7 +7544,7 @@ pub mod access_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with AccessServiceServer.
@@ -6790,34 +7554,55 @@ pub mod access_service_server {
         async fn alter_user(
             &self,
             request: tonic::Request<super::AlterUserRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlterUserResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::AlterUserResponse>,
+            tonic::Status,
+        >;
         async fn list_users(
             &self,
             request: tonic::Request<super::ListUsersRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListUsersResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListUsersResponse>,
+            tonic::Status,
+        >;
         /// Adds and removes ACLs atomically.
         async fn alter_acls(
             &self,
             request: tonic::Request<super::AlterAclsRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlterAclsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::AlterAclsResponse>,
+            tonic::Status,
+        >;
         async fn list_acls(
             &self,
             request: tonic::Request<super::ListAclsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListAclsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListAclsResponse>,
+            tonic::Status,
+        >;
         /// Sets a quota. A quota with no limits set is removed.
         async fn alter_quota(
             &self,
             request: tonic::Request<super::AlterQuotaRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlterQuotaResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::AlterQuotaResponse>,
+            tonic::Status,
+        >;
         async fn list_quotas(
             &self,
             request: tonic::Request<super::ListQuotasRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListQuotasResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListQuotasResponse>,
+            tonic::Status,
+        >;
         /// Reports whether a user may perform an operation, and which ACL determines the result.
         async fn explain_access(
             &self,
             request: tonic::Request<super::ExplainAccessRequest>,
-        ) -> std::result::Result<tonic::Response<super::ExplainAccessResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainAccessResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct AccessServiceServer<T> {
@@ -6840,7 +7625,10 @@ pub mod access_service_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -6895,9 +7683,15 @@ pub mod access_service_server {
                 "/timberline.v1.AccessService/AlterUser" => {
                     #[allow(non_camel_case_types)]
                     struct AlterUserSvc<T: AccessService>(pub Arc<T>);
-                    impl<T: AccessService> tonic::server::UnaryService<super::AlterUserRequest> for AlterUserSvc<T> {
+                    impl<
+                        T: AccessService,
+                    > tonic::server::UnaryService<super::AlterUserRequest>
+                    for AlterUserSvc<T> {
                         type Response = super::AlterUserResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AlterUserRequest>,
@@ -6934,9 +7728,15 @@ pub mod access_service_server {
                 "/timberline.v1.AccessService/ListUsers" => {
                     #[allow(non_camel_case_types)]
                     struct ListUsersSvc<T: AccessService>(pub Arc<T>);
-                    impl<T: AccessService> tonic::server::UnaryService<super::ListUsersRequest> for ListUsersSvc<T> {
+                    impl<
+                        T: AccessService,
+                    > tonic::server::UnaryService<super::ListUsersRequest>
+                    for ListUsersSvc<T> {
                         type Response = super::ListUsersResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ListUsersRequest>,
@@ -6973,9 +7773,15 @@ pub mod access_service_server {
                 "/timberline.v1.AccessService/AlterAcls" => {
                     #[allow(non_camel_case_types)]
                     struct AlterAclsSvc<T: AccessService>(pub Arc<T>);
-                    impl<T: AccessService> tonic::server::UnaryService<super::AlterAclsRequest> for AlterAclsSvc<T> {
+                    impl<
+                        T: AccessService,
+                    > tonic::server::UnaryService<super::AlterAclsRequest>
+                    for AlterAclsSvc<T> {
                         type Response = super::AlterAclsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AlterAclsRequest>,
@@ -7012,9 +7818,15 @@ pub mod access_service_server {
                 "/timberline.v1.AccessService/ListAcls" => {
                     #[allow(non_camel_case_types)]
                     struct ListAclsSvc<T: AccessService>(pub Arc<T>);
-                    impl<T: AccessService> tonic::server::UnaryService<super::ListAclsRequest> for ListAclsSvc<T> {
+                    impl<
+                        T: AccessService,
+                    > tonic::server::UnaryService<super::ListAclsRequest>
+                    for ListAclsSvc<T> {
                         type Response = super::ListAclsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ListAclsRequest>,
@@ -7051,9 +7863,15 @@ pub mod access_service_server {
                 "/timberline.v1.AccessService/AlterQuota" => {
                     #[allow(non_camel_case_types)]
                     struct AlterQuotaSvc<T: AccessService>(pub Arc<T>);
-                    impl<T: AccessService> tonic::server::UnaryService<super::AlterQuotaRequest> for AlterQuotaSvc<T> {
+                    impl<
+                        T: AccessService,
+                    > tonic::server::UnaryService<super::AlterQuotaRequest>
+                    for AlterQuotaSvc<T> {
                         type Response = super::AlterQuotaResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AlterQuotaRequest>,
@@ -7090,9 +7908,15 @@ pub mod access_service_server {
                 "/timberline.v1.AccessService/ListQuotas" => {
                     #[allow(non_camel_case_types)]
                     struct ListQuotasSvc<T: AccessService>(pub Arc<T>);
-                    impl<T: AccessService> tonic::server::UnaryService<super::ListQuotasRequest> for ListQuotasSvc<T> {
+                    impl<
+                        T: AccessService,
+                    > tonic::server::UnaryService<super::ListQuotasRequest>
+                    for ListQuotasSvc<T> {
                         type Response = super::ListQuotasResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ListQuotasRequest>,
@@ -7129,11 +7953,15 @@ pub mod access_service_server {
                 "/timberline.v1.AccessService/ExplainAccess" => {
                     #[allow(non_camel_case_types)]
                     struct ExplainAccessSvc<T: AccessService>(pub Arc<T>);
-                    impl<T: AccessService> tonic::server::UnaryService<super::ExplainAccessRequest>
-                        for ExplainAccessSvc<T>
-                    {
+                    impl<
+                        T: AccessService,
+                    > tonic::server::UnaryService<super::ExplainAccessRequest>
+                    for ExplainAccessSvc<T> {
                         type Response = super::ExplainAccessResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ExplainAccessRequest>,
@@ -7167,19 +7995,25 @@ pub mod access_service_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -7374,10 +8208,10 @@ pub mod transaction_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Any broker accepts these calls. A transaction begins with its first batch or offsets; see
     /// `ProduceBatch.transactional_id`.
     #[derive(Debug, Clone)]
@@ -7418,13 +8252,14 @@ pub mod transaction_service_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             TransactionServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -7464,20 +8299,27 @@ pub mod transaction_service_client {
         pub async fn begin_producer(
             &mut self,
             request: impl tonic::IntoRequest<super::BeginProducerRequest>,
-        ) -> std::result::Result<tonic::Response<super::BeginProducerResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::BeginProducerResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.TransactionService/BeginProducer",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.TransactionService",
-                "BeginProducer",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.TransactionService", "BeginProducer"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Adds group offsets that take effect when the transaction commits.
@@ -7485,18 +8327,23 @@ pub mod transaction_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::AddOffsetsRequest>,
         ) -> std::result::Result<tonic::Response<super::CommitResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.TransactionService/AddOffsets",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.TransactionService",
-                "AddOffsets",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.TransactionService", "AddOffsets"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Commits or aborts the transaction. Safe to retry with the same producer identity. Committed
@@ -7504,78 +8351,115 @@ pub mod transaction_service_client {
         pub async fn end_transaction(
             &mut self,
             request: impl tonic::IntoRequest<super::EndTransactionRequest>,
-        ) -> std::result::Result<tonic::Response<super::EndTransactionResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::EndTransactionResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.TransactionService/EndTransaction",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.TransactionService",
-                "EndTransaction",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.TransactionService", "EndTransaction"),
+                );
             self.inner.unary(req, path, codec).await
         }
         pub async fn list_transactions(
             &mut self,
             request: impl tonic::IntoRequest<super::ListTransactionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListTransactionsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ListTransactionsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.TransactionService/ListTransactions",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.TransactionService",
-                "ListTransactions",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "timberline.v1.TransactionService",
+                        "ListTransactions",
+                    ),
+                );
             self.inner.unary(req, path, codec).await
         }
         pub async fn describe_transaction(
             &mut self,
             request: impl tonic::IntoRequest<super::DescribeTransactionRequest>,
-        ) -> std::result::Result<tonic::Response<super::DescribeTransactionResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeTransactionResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.TransactionService/DescribeTransaction",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.TransactionService",
-                "DescribeTransaction",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "timberline.v1.TransactionService",
+                        "DescribeTransaction",
+                    ),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Aborts a hanging transaction and fences its producer.
         pub async fn abort_transaction(
             &mut self,
             request: impl tonic::IntoRequest<super::AbortTransactionRequest>,
-        ) -> std::result::Result<tonic::Response<super::AbortTransactionResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::AbortTransactionResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.TransactionService/AbortTransaction",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.TransactionService",
-                "AbortTransaction",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "timberline.v1.TransactionService",
+                        "AbortTransaction",
+                    ),
+                );
             self.inner.unary(req, path, codec).await
         }
     }
@@ -7588,7 +8472,7 @@ pub mod transaction_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with TransactionServiceServer.
@@ -7599,7 +8483,10 @@ pub mod transaction_service_server {
         async fn begin_producer(
             &self,
             request: tonic::Request<super::BeginProducerRequest>,
-        ) -> std::result::Result<tonic::Response<super::BeginProducerResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::BeginProducerResponse>,
+            tonic::Status,
+        >;
         /// Adds group offsets that take effect when the transaction commits.
         async fn add_offsets(
             &self,
@@ -7610,20 +8497,32 @@ pub mod transaction_service_server {
         async fn end_transaction(
             &self,
             request: tonic::Request<super::EndTransactionRequest>,
-        ) -> std::result::Result<tonic::Response<super::EndTransactionResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::EndTransactionResponse>,
+            tonic::Status,
+        >;
         async fn list_transactions(
             &self,
             request: tonic::Request<super::ListTransactionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListTransactionsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListTransactionsResponse>,
+            tonic::Status,
+        >;
         async fn describe_transaction(
             &self,
             request: tonic::Request<super::DescribeTransactionRequest>,
-        ) -> std::result::Result<tonic::Response<super::DescribeTransactionResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeTransactionResponse>,
+            tonic::Status,
+        >;
         /// Aborts a hanging transaction and fences its producer.
         async fn abort_transaction(
             &self,
             request: tonic::Request<super::AbortTransactionRequest>,
-        ) -> std::result::Result<tonic::Response<super::AbortTransactionResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::AbortTransactionResponse>,
+            tonic::Status,
+        >;
     }
     /// Any broker accepts these calls. A transaction begins with its first batch or offsets; see
     /// `ProduceBatch.transactional_id`.
@@ -7648,7 +8547,10 @@ pub mod transaction_service_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -7703,19 +8605,23 @@ pub mod transaction_service_server {
                 "/timberline.v1.TransactionService/BeginProducer" => {
                     #[allow(non_camel_case_types)]
                     struct BeginProducerSvc<T: TransactionService>(pub Arc<T>);
-                    impl<T: TransactionService>
-                        tonic::server::UnaryService<super::BeginProducerRequest>
-                        for BeginProducerSvc<T>
-                    {
+                    impl<
+                        T: TransactionService,
+                    > tonic::server::UnaryService<super::BeginProducerRequest>
+                    for BeginProducerSvc<T> {
                         type Response = super::BeginProducerResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::BeginProducerRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as TransactionService>::begin_producer(&inner, request).await
+                                <T as TransactionService>::begin_producer(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -7745,18 +8651,23 @@ pub mod transaction_service_server {
                 "/timberline.v1.TransactionService/AddOffsets" => {
                     #[allow(non_camel_case_types)]
                     struct AddOffsetsSvc<T: TransactionService>(pub Arc<T>);
-                    impl<T: TransactionService>
-                        tonic::server::UnaryService<super::AddOffsetsRequest> for AddOffsetsSvc<T>
-                    {
+                    impl<
+                        T: TransactionService,
+                    > tonic::server::UnaryService<super::AddOffsetsRequest>
+                    for AddOffsetsSvc<T> {
                         type Response = super::CommitResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AddOffsetsRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as TransactionService>::add_offsets(&inner, request).await
+                                <T as TransactionService>::add_offsets(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -7786,19 +8697,23 @@ pub mod transaction_service_server {
                 "/timberline.v1.TransactionService/EndTransaction" => {
                     #[allow(non_camel_case_types)]
                     struct EndTransactionSvc<T: TransactionService>(pub Arc<T>);
-                    impl<T: TransactionService>
-                        tonic::server::UnaryService<super::EndTransactionRequest>
-                        for EndTransactionSvc<T>
-                    {
+                    impl<
+                        T: TransactionService,
+                    > tonic::server::UnaryService<super::EndTransactionRequest>
+                    for EndTransactionSvc<T> {
                         type Response = super::EndTransactionResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::EndTransactionRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as TransactionService>::end_transaction(&inner, request).await
+                                <T as TransactionService>::end_transaction(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -7828,19 +8743,26 @@ pub mod transaction_service_server {
                 "/timberline.v1.TransactionService/ListTransactions" => {
                     #[allow(non_camel_case_types)]
                     struct ListTransactionsSvc<T: TransactionService>(pub Arc<T>);
-                    impl<T: TransactionService>
-                        tonic::server::UnaryService<super::ListTransactionsRequest>
-                        for ListTransactionsSvc<T>
-                    {
+                    impl<
+                        T: TransactionService,
+                    > tonic::server::UnaryService<super::ListTransactionsRequest>
+                    for ListTransactionsSvc<T> {
                         type Response = super::ListTransactionsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ListTransactionsRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as TransactionService>::list_transactions(&inner, request).await
+                                <T as TransactionService>::list_transactions(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -7870,19 +8792,25 @@ pub mod transaction_service_server {
                 "/timberline.v1.TransactionService/DescribeTransaction" => {
                     #[allow(non_camel_case_types)]
                     struct DescribeTransactionSvc<T: TransactionService>(pub Arc<T>);
-                    impl<T: TransactionService>
-                        tonic::server::UnaryService<super::DescribeTransactionRequest>
-                        for DescribeTransactionSvc<T>
-                    {
+                    impl<
+                        T: TransactionService,
+                    > tonic::server::UnaryService<super::DescribeTransactionRequest>
+                    for DescribeTransactionSvc<T> {
                         type Response = super::DescribeTransactionResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::DescribeTransactionRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as TransactionService>::describe_transaction(&inner, request)
+                                <T as TransactionService>::describe_transaction(
+                                        &inner,
+                                        request,
+                                    )
                                     .await
                             };
                             Box::pin(fut)
@@ -7913,19 +8841,26 @@ pub mod transaction_service_server {
                 "/timberline.v1.TransactionService/AbortTransaction" => {
                     #[allow(non_camel_case_types)]
                     struct AbortTransactionSvc<T: TransactionService>(pub Arc<T>);
-                    impl<T: TransactionService>
-                        tonic::server::UnaryService<super::AbortTransactionRequest>
-                        for AbortTransactionSvc<T>
-                    {
+                    impl<
+                        T: TransactionService,
+                    > tonic::server::UnaryService<super::AbortTransactionRequest>
+                    for AbortTransactionSvc<T> {
                         type Response = super::AbortTransactionResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AbortTransactionRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as TransactionService>::abort_transaction(&inner, request).await
+                                <T as TransactionService>::abort_transaction(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -7952,19 +8887,25 @@ pub mod transaction_service_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -8011,10 +8952,10 @@ pub mod copy_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Requires feature level 5 and write permission on the topic.
     #[derive(Debug, Clone)]
     pub struct CopyServiceClient<T> {
@@ -8054,13 +8995,14 @@ pub mod copy_service_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             CopyServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -8102,14 +9044,22 @@ pub mod copy_service_client {
         pub async fn append_copy(
             &mut self,
             request: impl tonic::IntoRequest<super::AppendCopyRequest>,
-        ) -> std::result::Result<tonic::Response<super::AppendCopyResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::AppendCopyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.CopyService/AppendCopy");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.CopyService/AppendCopy",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.CopyService", "AppendCopy"));
@@ -8125,7 +9075,7 @@ pub mod copy_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with CopyServiceServer.
@@ -8138,7 +9088,10 @@ pub mod copy_service_server {
         async fn append_copy(
             &self,
             request: tonic::Request<super::AppendCopyRequest>,
-        ) -> std::result::Result<tonic::Response<super::AppendCopyResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::AppendCopyResponse>,
+            tonic::Status,
+        >;
     }
     /// Requires feature level 5 and write permission on the topic.
     #[derive(Debug)]
@@ -8162,7 +9115,10 @@ pub mod copy_service_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -8217,9 +9173,15 @@ pub mod copy_service_server {
                 "/timberline.v1.CopyService/AppendCopy" => {
                     #[allow(non_camel_case_types)]
                     struct AppendCopySvc<T: CopyService>(pub Arc<T>);
-                    impl<T: CopyService> tonic::server::UnaryService<super::AppendCopyRequest> for AppendCopySvc<T> {
+                    impl<
+                        T: CopyService,
+                    > tonic::server::UnaryService<super::AppendCopyRequest>
+                    for AppendCopySvc<T> {
                         type Response = super::AppendCopyResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AppendCopyRequest>,
@@ -8253,19 +9215,25 @@ pub mod copy_service_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -8412,10 +9380,10 @@ pub mod tier_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     #[derive(Debug, Clone)]
     pub struct TierServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -8454,13 +9422,14 @@ pub mod tier_service_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             TierServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -8500,14 +9469,22 @@ pub mod tier_service_client {
         pub async fn verify_tier(
             &mut self,
             request: impl tonic::IntoRequest<super::VerifyTierRequest>,
-        ) -> std::result::Result<tonic::Response<super::VerifyTierResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::VerifyTierResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.TierService/VerifyTier");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.TierService/VerifyTier",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.TierService", "VerifyTier"));
@@ -8519,19 +9496,25 @@ pub mod tier_service_client {
         pub async fn skip_lost_records(
             &mut self,
             request: impl tonic::IntoRequest<super::SkipLostRecordsRequest>,
-        ) -> std::result::Result<tonic::Response<super::SkipLostRecordsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::SkipLostRecordsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.TierService/SkipLostRecords");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.TierService/SkipLostRecords",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.TierService",
-                "SkipLostRecords",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.TierService", "SkipLostRecords"));
             self.inner.unary(req, path, codec).await
         }
         /// Has every broker try the operations that it needs, on objects of its own. Requires the alter
@@ -8539,14 +9522,22 @@ pub mod tier_service_client {
         pub async fn verify_store(
             &mut self,
             request: impl tonic::IntoRequest<super::VerifyStoreRequest>,
-        ) -> std::result::Result<tonic::Response<super::VerifyStoreResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::VerifyStoreResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.TierService/VerifyStore");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.TierService/VerifyStore",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.TierService", "VerifyStore"));
@@ -8557,14 +9548,22 @@ pub mod tier_service_client {
         pub async fn adopt_store(
             &mut self,
             request: impl tonic::IntoRequest<super::AdoptStoreRequest>,
-        ) -> std::result::Result<tonic::Response<super::AdoptStoreResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::AdoptStoreResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.TierService/AdoptStore");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.TierService/AdoptStore",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.TierService", "AdoptStore"));
@@ -8580,7 +9579,7 @@ pub mod tier_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with TierServiceServer.
@@ -8591,26 +9590,38 @@ pub mod tier_service_server {
         async fn verify_tier(
             &self,
             request: tonic::Request<super::VerifyTierRequest>,
-        ) -> std::result::Result<tonic::Response<super::VerifyTierResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::VerifyTierResponse>,
+            tonic::Status,
+        >;
         /// Gives up evicted records whose objects are missing or corrupt, so that consumers continue after
         /// them. Any broker forwards the call to the partition's leader. Requires delete permission on the
         /// topic, and feature level 9.
         async fn skip_lost_records(
             &self,
             request: tonic::Request<super::SkipLostRecordsRequest>,
-        ) -> std::result::Result<tonic::Response<super::SkipLostRecordsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::SkipLostRecordsResponse>,
+            tonic::Status,
+        >;
         /// Has every broker try the operations that it needs, on objects of its own. Requires the alter
         /// permission on the cluster.
         async fn verify_store(
             &self,
             request: tonic::Request<super::VerifyStoreRequest>,
-        ) -> std::result::Result<tonic::Response<super::VerifyStoreResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::VerifyStoreResponse>,
+            tonic::Status,
+        >;
         /// Makes the brokers' location the cluster's store. Requires the alter permission on the cluster,
         /// and feature level 9.
         async fn adopt_store(
             &self,
             request: tonic::Request<super::AdoptStoreRequest>,
-        ) -> std::result::Result<tonic::Response<super::AdoptStoreResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::AdoptStoreResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct TierServiceServer<T> {
@@ -8633,7 +9644,10 @@ pub mod tier_service_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -8688,9 +9702,15 @@ pub mod tier_service_server {
                 "/timberline.v1.TierService/VerifyTier" => {
                     #[allow(non_camel_case_types)]
                     struct VerifyTierSvc<T: TierService>(pub Arc<T>);
-                    impl<T: TierService> tonic::server::UnaryService<super::VerifyTierRequest> for VerifyTierSvc<T> {
+                    impl<
+                        T: TierService,
+                    > tonic::server::UnaryService<super::VerifyTierRequest>
+                    for VerifyTierSvc<T> {
                         type Response = super::VerifyTierResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::VerifyTierRequest>,
@@ -8727,11 +9747,15 @@ pub mod tier_service_server {
                 "/timberline.v1.TierService/SkipLostRecords" => {
                     #[allow(non_camel_case_types)]
                     struct SkipLostRecordsSvc<T: TierService>(pub Arc<T>);
-                    impl<T: TierService> tonic::server::UnaryService<super::SkipLostRecordsRequest>
-                        for SkipLostRecordsSvc<T>
-                    {
+                    impl<
+                        T: TierService,
+                    > tonic::server::UnaryService<super::SkipLostRecordsRequest>
+                    for SkipLostRecordsSvc<T> {
                         type Response = super::SkipLostRecordsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::SkipLostRecordsRequest>,
@@ -8768,9 +9792,15 @@ pub mod tier_service_server {
                 "/timberline.v1.TierService/VerifyStore" => {
                     #[allow(non_camel_case_types)]
                     struct VerifyStoreSvc<T: TierService>(pub Arc<T>);
-                    impl<T: TierService> tonic::server::UnaryService<super::VerifyStoreRequest> for VerifyStoreSvc<T> {
+                    impl<
+                        T: TierService,
+                    > tonic::server::UnaryService<super::VerifyStoreRequest>
+                    for VerifyStoreSvc<T> {
                         type Response = super::VerifyStoreResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::VerifyStoreRequest>,
@@ -8807,9 +9837,15 @@ pub mod tier_service_server {
                 "/timberline.v1.TierService/AdoptStore" => {
                     #[allow(non_camel_case_types)]
                     struct AdoptStoreSvc<T: TierService>(pub Arc<T>);
-                    impl<T: TierService> tonic::server::UnaryService<super::AdoptStoreRequest> for AdoptStoreSvc<T> {
+                    impl<
+                        T: TierService,
+                    > tonic::server::UnaryService<super::AdoptStoreRequest>
+                    for AdoptStoreSvc<T> {
                         type Response = super::AdoptStoreResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AdoptStoreRequest>,
@@ -8843,19 +9879,25 @@ pub mod tier_service_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -9216,10 +10258,10 @@ pub mod backup_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Calls that change something require the alter permission on the cluster, and the others the
     /// describe permission. Any broker accepts them.
     #[derive(Debug, Clone)]
@@ -9260,13 +10302,14 @@ pub mod backup_service_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             BackupServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -9304,135 +10347,189 @@ pub mod backup_service_client {
         pub async fn list_restore_points(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRestorePointsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListRestorePointsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ListRestorePointsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/ListRestorePoints",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.BackupService",
-                "ListRestorePoints",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.BackupService", "ListRestorePoints"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Takes a restore point now.
         pub async fn create_restore_point(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateRestorePointRequest>,
-        ) -> std::result::Result<tonic::Response<super::CreateRestorePointResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::CreateRestorePointResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/CreateRestorePoint",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.BackupService",
-                "CreateRestorePoint",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.BackupService", "CreateRestorePoint"),
+                );
             self.inner.unary(req, path, codec).await
         }
         pub async fn pin_restore_point(
             &mut self,
             request: impl tonic::IntoRequest<super::PinRestorePointRequest>,
-        ) -> std::result::Result<tonic::Response<super::PinRestorePointResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::PinRestorePointResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/PinRestorePoint",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.BackupService",
-                "PinRestorePoint",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.BackupService", "PinRestorePoint"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Removes all points that are not pinned or needed by a restore, including the newest.
         pub async fn discard_restore_points(
             &mut self,
             request: impl tonic::IntoRequest<super::DiscardRestorePointsRequest>,
-        ) -> std::result::Result<tonic::Response<super::DiscardRestorePointsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::DiscardRestorePointsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/DiscardRestorePoints",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.BackupService",
-                "DiscardRestorePoints",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "timberline.v1.BackupService",
+                        "DiscardRestorePoints",
+                    ),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Checks a bounded number of a point's objects, bypassing all caches.
         pub async fn verify_restore_point(
             &mut self,
             request: impl tonic::IntoRequest<super::VerifyRestorePointRequest>,
-        ) -> std::result::Result<tonic::Response<super::VerifyRestorePointResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::VerifyRestorePointResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/VerifyRestorePoint",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.BackupService",
-                "VerifyRestorePoint",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.BackupService", "VerifyRestorePoint"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Starts restoring another cluster's point into this empty cluster. Repeating it has no effect.
         pub async fn restore_cluster(
             &mut self,
             request: impl tonic::IntoRequest<super::RestoreClusterRequest>,
-        ) -> std::result::Result<tonic::Response<super::RestoreResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::RestoreResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.BackupService/RestoreCluster");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.BackupService/RestoreCluster",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.BackupService",
-                "RestoreCluster",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.BackupService", "RestoreCluster"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Creates a topic from a topic in a point.
         pub async fn restore_topic(
             &mut self,
             request: impl tonic::IntoRequest<super::RestoreTopicRequest>,
-        ) -> std::result::Result<tonic::Response<super::RestoreResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::RestoreResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.BackupService/RestoreTopic");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.BackupService/RestoreTopic",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.BackupService",
-                "RestoreTopic",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.BackupService", "RestoreTopic"));
             self.inner.unary(req, path, codec).await
         }
         /// Replaces all topics, group offsets and queues of this cluster with those of one of its points.
@@ -9440,19 +10537,27 @@ pub mod backup_service_client {
         pub async fn roll_back_cluster(
             &mut self,
             request: impl tonic::IntoRequest<super::RollBackClusterRequest>,
-        ) -> std::result::Result<tonic::Response<super::RestoreResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::RestoreResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/RollBackCluster",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.BackupService",
-                "RollBackCluster",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.BackupService", "RollBackCluster"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Describes what one of the three calls above would do. Requires the alter permission.
@@ -9460,56 +10565,73 @@ pub mod backup_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::PlanRestoreRequest>,
         ) -> std::result::Result<tonic::Response<super::RestorePlan>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.BackupService/PlanRestore");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.BackupService/PlanRestore",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.BackupService",
-                "PlanRestore",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.BackupService", "PlanRestore"));
             self.inner.unary(req, path, codec).await
         }
         /// Reports the progress of the restored topics.
         pub async fn list_restores(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRestoresRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListRestoresResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ListRestoresResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.BackupService/ListRestores");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.BackupService/ListRestores",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.BackupService",
-                "ListRestores",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.BackupService", "ListRestores"));
             self.inner.unary(req, path, codec).await
         }
         /// Lets time-based retention apply to restored records.
         pub async fn resume_retention(
             &mut self,
             request: impl tonic::IntoRequest<super::ResumeRetentionRequest>,
-        ) -> std::result::Result<tonic::Response<super::ResumeRetentionResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ResumeRetentionResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/ResumeRetention",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.BackupService",
-                "ResumeRetention",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.BackupService", "ResumeRetention"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Reads the positions that a group or queue had at a point. Requires the describe permission on
@@ -9517,20 +10639,27 @@ pub mod backup_service_client {
         pub async fn get_saved_positions(
             &mut self,
             request: impl tonic::IntoRequest<super::GetSavedPositionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetSavedPositionsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::GetSavedPositionsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/GetSavedPositions",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.BackupService",
-                "GetSavedPositions",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.BackupService", "GetSavedPositions"),
+                );
             self.inner.unary(req, path, codec).await
         }
     }
@@ -9543,7 +10672,7 @@ pub mod backup_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with BackupServiceServer.
@@ -9552,26 +10681,41 @@ pub mod backup_service_server {
         async fn list_restore_points(
             &self,
             request: tonic::Request<super::ListRestorePointsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListRestorePointsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListRestorePointsResponse>,
+            tonic::Status,
+        >;
         /// Takes a restore point now.
         async fn create_restore_point(
             &self,
             request: tonic::Request<super::CreateRestorePointRequest>,
-        ) -> std::result::Result<tonic::Response<super::CreateRestorePointResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::CreateRestorePointResponse>,
+            tonic::Status,
+        >;
         async fn pin_restore_point(
             &self,
             request: tonic::Request<super::PinRestorePointRequest>,
-        ) -> std::result::Result<tonic::Response<super::PinRestorePointResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::PinRestorePointResponse>,
+            tonic::Status,
+        >;
         /// Removes all points that are not pinned or needed by a restore, including the newest.
         async fn discard_restore_points(
             &self,
             request: tonic::Request<super::DiscardRestorePointsRequest>,
-        ) -> std::result::Result<tonic::Response<super::DiscardRestorePointsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DiscardRestorePointsResponse>,
+            tonic::Status,
+        >;
         /// Checks a bounded number of a point's objects, bypassing all caches.
         async fn verify_restore_point(
             &self,
             request: tonic::Request<super::VerifyRestorePointRequest>,
-        ) -> std::result::Result<tonic::Response<super::VerifyRestorePointResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::VerifyRestorePointResponse>,
+            tonic::Status,
+        >;
         /// Starts restoring another cluster's point into this empty cluster. Repeating it has no effect.
         async fn restore_cluster(
             &self,
@@ -9597,18 +10741,27 @@ pub mod backup_service_server {
         async fn list_restores(
             &self,
             request: tonic::Request<super::ListRestoresRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListRestoresResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListRestoresResponse>,
+            tonic::Status,
+        >;
         /// Lets time-based retention apply to restored records.
         async fn resume_retention(
             &self,
             request: tonic::Request<super::ResumeRetentionRequest>,
-        ) -> std::result::Result<tonic::Response<super::ResumeRetentionResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ResumeRetentionResponse>,
+            tonic::Status,
+        >;
         /// Reads the positions that a group or queue had at a point. Requires the describe permission on
         /// the group.
         async fn get_saved_positions(
             &self,
             request: tonic::Request<super::GetSavedPositionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetSavedPositionsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::GetSavedPositionsResponse>,
+            tonic::Status,
+        >;
     }
     /// Calls that change something require the alter permission on the cluster, and the others the
     /// describe permission. Any broker accepts them.
@@ -9633,7 +10786,10 @@ pub mod backup_service_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -9688,19 +10844,23 @@ pub mod backup_service_server {
                 "/timberline.v1.BackupService/ListRestorePoints" => {
                     #[allow(non_camel_case_types)]
                     struct ListRestorePointsSvc<T: BackupService>(pub Arc<T>);
-                    impl<T: BackupService>
-                        tonic::server::UnaryService<super::ListRestorePointsRequest>
-                        for ListRestorePointsSvc<T>
-                    {
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::ListRestorePointsRequest>
+                    for ListRestorePointsSvc<T> {
                         type Response = super::ListRestorePointsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ListRestorePointsRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as BackupService>::list_restore_points(&inner, request).await
+                                <T as BackupService>::list_restore_points(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -9730,19 +10890,23 @@ pub mod backup_service_server {
                 "/timberline.v1.BackupService/CreateRestorePoint" => {
                     #[allow(non_camel_case_types)]
                     struct CreateRestorePointSvc<T: BackupService>(pub Arc<T>);
-                    impl<T: BackupService>
-                        tonic::server::UnaryService<super::CreateRestorePointRequest>
-                        for CreateRestorePointSvc<T>
-                    {
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::CreateRestorePointRequest>
+                    for CreateRestorePointSvc<T> {
                         type Response = super::CreateRestorePointResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::CreateRestorePointRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as BackupService>::create_restore_point(&inner, request).await
+                                <T as BackupService>::create_restore_point(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -9772,19 +10936,23 @@ pub mod backup_service_server {
                 "/timberline.v1.BackupService/PinRestorePoint" => {
                     #[allow(non_camel_case_types)]
                     struct PinRestorePointSvc<T: BackupService>(pub Arc<T>);
-                    impl<T: BackupService>
-                        tonic::server::UnaryService<super::PinRestorePointRequest>
-                        for PinRestorePointSvc<T>
-                    {
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::PinRestorePointRequest>
+                    for PinRestorePointSvc<T> {
                         type Response = super::PinRestorePointResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::PinRestorePointRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as BackupService>::pin_restore_point(&inner, request).await
+                                <T as BackupService>::pin_restore_point(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -9814,19 +10982,26 @@ pub mod backup_service_server {
                 "/timberline.v1.BackupService/DiscardRestorePoints" => {
                     #[allow(non_camel_case_types)]
                     struct DiscardRestorePointsSvc<T: BackupService>(pub Arc<T>);
-                    impl<T: BackupService>
-                        tonic::server::UnaryService<super::DiscardRestorePointsRequest>
-                        for DiscardRestorePointsSvc<T>
-                    {
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::DiscardRestorePointsRequest>
+                    for DiscardRestorePointsSvc<T> {
                         type Response = super::DiscardRestorePointsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::DiscardRestorePointsRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as BackupService>::discard_restore_points(&inner, request).await
+                                <T as BackupService>::discard_restore_points(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -9856,19 +11031,23 @@ pub mod backup_service_server {
                 "/timberline.v1.BackupService/VerifyRestorePoint" => {
                     #[allow(non_camel_case_types)]
                     struct VerifyRestorePointSvc<T: BackupService>(pub Arc<T>);
-                    impl<T: BackupService>
-                        tonic::server::UnaryService<super::VerifyRestorePointRequest>
-                        for VerifyRestorePointSvc<T>
-                    {
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::VerifyRestorePointRequest>
+                    for VerifyRestorePointSvc<T> {
                         type Response = super::VerifyRestorePointResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::VerifyRestorePointRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as BackupService>::verify_restore_point(&inner, request).await
+                                <T as BackupService>::verify_restore_point(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -9898,11 +11077,15 @@ pub mod backup_service_server {
                 "/timberline.v1.BackupService/RestoreCluster" => {
                     #[allow(non_camel_case_types)]
                     struct RestoreClusterSvc<T: BackupService>(pub Arc<T>);
-                    impl<T: BackupService> tonic::server::UnaryService<super::RestoreClusterRequest>
-                        for RestoreClusterSvc<T>
-                    {
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::RestoreClusterRequest>
+                    for RestoreClusterSvc<T> {
                         type Response = super::RestoreResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::RestoreClusterRequest>,
@@ -9939,11 +11122,15 @@ pub mod backup_service_server {
                 "/timberline.v1.BackupService/RestoreTopic" => {
                     #[allow(non_camel_case_types)]
                     struct RestoreTopicSvc<T: BackupService>(pub Arc<T>);
-                    impl<T: BackupService> tonic::server::UnaryService<super::RestoreTopicRequest>
-                        for RestoreTopicSvc<T>
-                    {
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::RestoreTopicRequest>
+                    for RestoreTopicSvc<T> {
                         type Response = super::RestoreResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::RestoreTopicRequest>,
@@ -9980,19 +11167,23 @@ pub mod backup_service_server {
                 "/timberline.v1.BackupService/RollBackCluster" => {
                     #[allow(non_camel_case_types)]
                     struct RollBackClusterSvc<T: BackupService>(pub Arc<T>);
-                    impl<T: BackupService>
-                        tonic::server::UnaryService<super::RollBackClusterRequest>
-                        for RollBackClusterSvc<T>
-                    {
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::RollBackClusterRequest>
+                    for RollBackClusterSvc<T> {
                         type Response = super::RestoreResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::RollBackClusterRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as BackupService>::roll_back_cluster(&inner, request).await
+                                <T as BackupService>::roll_back_cluster(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -10022,11 +11213,15 @@ pub mod backup_service_server {
                 "/timberline.v1.BackupService/PlanRestore" => {
                     #[allow(non_camel_case_types)]
                     struct PlanRestoreSvc<T: BackupService>(pub Arc<T>);
-                    impl<T: BackupService> tonic::server::UnaryService<super::PlanRestoreRequest>
-                        for PlanRestoreSvc<T>
-                    {
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::PlanRestoreRequest>
+                    for PlanRestoreSvc<T> {
                         type Response = super::RestorePlan;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::PlanRestoreRequest>,
@@ -10063,11 +11258,15 @@ pub mod backup_service_server {
                 "/timberline.v1.BackupService/ListRestores" => {
                     #[allow(non_camel_case_types)]
                     struct ListRestoresSvc<T: BackupService>(pub Arc<T>);
-                    impl<T: BackupService> tonic::server::UnaryService<super::ListRestoresRequest>
-                        for ListRestoresSvc<T>
-                    {
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::ListRestoresRequest>
+                    for ListRestoresSvc<T> {
                         type Response = super::ListRestoresResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ListRestoresRequest>,
@@ -10104,19 +11303,23 @@ pub mod backup_service_server {
                 "/timberline.v1.BackupService/ResumeRetention" => {
                     #[allow(non_camel_case_types)]
                     struct ResumeRetentionSvc<T: BackupService>(pub Arc<T>);
-                    impl<T: BackupService>
-                        tonic::server::UnaryService<super::ResumeRetentionRequest>
-                        for ResumeRetentionSvc<T>
-                    {
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::ResumeRetentionRequest>
+                    for ResumeRetentionSvc<T> {
                         type Response = super::ResumeRetentionResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ResumeRetentionRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as BackupService>::resume_retention(&inner, request).await
+                                <T as BackupService>::resume_retention(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -10146,19 +11349,23 @@ pub mod backup_service_server {
                 "/timberline.v1.BackupService/GetSavedPositions" => {
                     #[allow(non_camel_case_types)]
                     struct GetSavedPositionsSvc<T: BackupService>(pub Arc<T>);
-                    impl<T: BackupService>
-                        tonic::server::UnaryService<super::GetSavedPositionsRequest>
-                        for GetSavedPositionsSvc<T>
-                    {
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::GetSavedPositionsRequest>
+                    for GetSavedPositionsSvc<T> {
                         type Response = super::GetSavedPositionsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::GetSavedPositionsRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as BackupService>::get_saved_positions(&inner, request).await
+                                <T as BackupService>::get_saved_positions(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -10185,19 +11392,25 @@ pub mod backup_service_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -10892,10 +12105,10 @@ pub mod queue_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     #[derive(Debug, Clone)]
     pub struct QueueServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -10934,13 +12147,14 @@ pub mod queue_service_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             QueueServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -10985,11 +12199,18 @@ pub mod queue_service_client {
             tonic::Response<tonic::codec::Streaming<super::ConsumeResponse>>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/timberline.v1.QueueService/Consume");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.QueueService/Consume",
+            );
             let mut req = request.into_streaming_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.QueueService", "Consume"));
@@ -11000,12 +12221,22 @@ pub mod queue_service_client {
         pub async fn receive(
             &mut self,
             request: impl tonic::IntoRequest<super::ReceiveRequest>,
-        ) -> std::result::Result<tonic::Response<super::ReceiveResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ReceiveResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/timberline.v1.QueueService/Receive");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.QueueService/Receive",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.QueueService", "Receive"));
@@ -11016,14 +12247,22 @@ pub mod queue_service_client {
         pub async fn acknowledge(
             &mut self,
             request: impl tonic::IntoRequest<super::AcknowledgeRequest>,
-        ) -> std::result::Result<tonic::Response<super::AcknowledgeResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::AcknowledgeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.QueueService/Acknowledge");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.QueueService/Acknowledge",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.QueueService", "Acknowledge"));
@@ -11032,14 +12271,22 @@ pub mod queue_service_client {
         pub async fn list_queues(
             &mut self,
             request: impl tonic::IntoRequest<super::ListQueuesRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListQueuesResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ListQueuesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.QueueService/ListQueues");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.QueueService/ListQueues",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.QueueService", "ListQueues"));
@@ -11048,19 +12295,25 @@ pub mod queue_service_client {
         pub async fn describe_queue(
             &mut self,
             request: impl tonic::IntoRequest<super::DescribeQueueRequest>,
-        ) -> std::result::Result<tonic::Response<super::DescribeQueueResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeQueueResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.QueueService/DescribeQueue");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.QueueService/DescribeQueue",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.QueueService",
-                "DescribeQueue",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.QueueService", "DescribeQueue"));
             self.inner.unary(req, path, codec).await
         }
         /// Settings are independent of the queue: they may precede it, and they outlive it. An explicit
@@ -11068,39 +12321,53 @@ pub mod queue_service_client {
         pub async fn describe_queue_config(
             &mut self,
             request: impl tonic::IntoRequest<super::DescribeQueueConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::DescribeConfigResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeConfigResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/DescribeQueueConfig",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.QueueService",
-                "DescribeQueueConfig",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.QueueService", "DescribeQueueConfig"),
+                );
             self.inner.unary(req, path, codec).await
         }
         pub async fn alter_queue_config(
             &mut self,
             request: impl tonic::IntoRequest<super::AlterQueueConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlterQueueConfigResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::AlterQueueConfigResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/AlterQueueConfig",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.QueueService",
-                "AlterQueueConfig",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.QueueService", "AlterQueueConfig"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Sets start offsets, and discards all other delivery state of those partitions. Creates the queue
@@ -11108,14 +12375,22 @@ pub mod queue_service_client {
         pub async fn reset_queue(
             &mut self,
             request: impl tonic::IntoRequest<super::ResetQueueRequest>,
-        ) -> std::result::Result<tonic::Response<super::ResetOffsetsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ResetOffsetsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.QueueService/ResetQueue");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.QueueService/ResetQueue",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.QueueService", "ResetQueue"));
@@ -11125,14 +12400,22 @@ pub mod queue_service_client {
         pub async fn delete_queue(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteQueueRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteQueueResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteQueueResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.QueueService/DeleteQueue");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.QueueService/DeleteQueue",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.QueueService", "DeleteQueue"));
@@ -11142,19 +12425,25 @@ pub mod queue_service_client {
         pub async fn redrive_queue(
             &mut self,
             request: impl tonic::IntoRequest<super::RedriveQueueRequest>,
-        ) -> std::result::Result<tonic::Response<super::RedriveQueueResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::RedriveQueueResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.QueueService/RedriveQueue");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.QueueService/RedriveQueue",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.QueueService",
-                "RedriveQueue",
-            ));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.QueueService", "RedriveQueue"));
             self.inner.unary(req, path, codec).await
         }
         /// Like `RedriveQueue`, for the dead letters that match a filter. Later redrives omit those that it
@@ -11162,60 +12451,81 @@ pub mod queue_service_client {
         pub async fn redrive_selection(
             &mut self,
             request: impl tonic::IntoRequest<super::RedriveSelectionRequest>,
-        ) -> std::result::Result<tonic::Response<super::RedriveQueueResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::RedriveQueueResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/RedriveSelection",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.QueueService",
-                "RedriveSelection",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.QueueService", "RedriveSelection"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Lists one page of a partition's unfinished records. Requires read permission on the topic.
         pub async fn list_queue_records(
             &mut self,
             request: impl tonic::IntoRequest<super::ListQueueRecordsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListQueueRecordsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ListQueueRecordsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/ListQueueRecords",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.QueueService",
-                "ListQueueRecords",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.QueueService", "ListQueueRecords"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Retries, discards or dead-letters unfinished records.
         pub async fn alter_queue_records(
             &mut self,
             request: impl tonic::IntoRequest<super::AlterQueueRecordsRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlterQueueRecordsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::AlterQueueRecordsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/AlterQueueRecords",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.QueueService",
-                "AlterQueueRecords",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.QueueService", "AlterQueueRecords"),
+                );
             self.inner.unary(req, path, codec).await
         }
     }
@@ -11228,7 +12538,7 @@ pub mod queue_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with QueueServiceServer.
@@ -11237,7 +12547,8 @@ pub mod queue_service_server {
         /// Server streaming response type for the Consume method.
         type ConsumeStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::ConsumeResponse, tonic::Status>,
-            > + std::marker::Send
+            >
+            + std::marker::Send
             + 'static;
         /// Delivers records of the partitions that this broker leads, now or later. Open a stream to every
         /// broker that has a replica of the topics. When a stream ends, its records are released. Requires
@@ -11257,57 +12568,90 @@ pub mod queue_service_server {
         async fn acknowledge(
             &self,
             request: tonic::Request<super::AcknowledgeRequest>,
-        ) -> std::result::Result<tonic::Response<super::AcknowledgeResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::AcknowledgeResponse>,
+            tonic::Status,
+        >;
         async fn list_queues(
             &self,
             request: tonic::Request<super::ListQueuesRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListQueuesResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListQueuesResponse>,
+            tonic::Status,
+        >;
         async fn describe_queue(
             &self,
             request: tonic::Request<super::DescribeQueueRequest>,
-        ) -> std::result::Result<tonic::Response<super::DescribeQueueResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeQueueResponse>,
+            tonic::Status,
+        >;
         /// Settings are independent of the queue: they may precede it, and they outlive it. An explicit
         /// value has the source TOPIC.
         async fn describe_queue_config(
             &self,
             request: tonic::Request<super::DescribeQueueConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::DescribeConfigResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeConfigResponse>,
+            tonic::Status,
+        >;
         async fn alter_queue_config(
             &self,
             request: tonic::Request<super::AlterQueueConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlterQueueConfigResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::AlterQueueConfigResponse>,
+            tonic::Status,
+        >;
         /// Sets start offsets, and discards all other delivery state of those partitions. Creates the queue
         /// if necessary. The queue must have no workers.
         async fn reset_queue(
             &self,
             request: tonic::Request<super::ResetQueueRequest>,
-        ) -> std::result::Result<tonic::Response<super::ResetOffsetsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ResetOffsetsResponse>,
+            tonic::Status,
+        >;
         /// The queue must have no workers.
         async fn delete_queue(
             &self,
             request: tonic::Request<super::DeleteQueueRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteQueueResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteQueueResponse>,
+            tonic::Status,
+        >;
         /// Returns one page of dead letters to the queue, and stores the position after it.
         async fn redrive_queue(
             &self,
             request: tonic::Request<super::RedriveQueueRequest>,
-        ) -> std::result::Result<tonic::Response<super::RedriveQueueResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::RedriveQueueResponse>,
+            tonic::Status,
+        >;
         /// Like `RedriveQueue`, for the dead letters that match a filter. Later redrives omit those that it
         /// returns. Requires feature level 11, unless it only validates.
         async fn redrive_selection(
             &self,
             request: tonic::Request<super::RedriveSelectionRequest>,
-        ) -> std::result::Result<tonic::Response<super::RedriveQueueResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::RedriveQueueResponse>,
+            tonic::Status,
+        >;
         /// Lists one page of a partition's unfinished records. Requires read permission on the topic.
         async fn list_queue_records(
             &self,
             request: tonic::Request<super::ListQueueRecordsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListQueueRecordsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListQueueRecordsResponse>,
+            tonic::Status,
+        >;
         /// Retries, discards or dead-letters unfinished records.
         async fn alter_queue_records(
             &self,
             request: tonic::Request<super::AlterQueueRecordsRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlterQueueRecordsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::AlterQueueRecordsResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct QueueServiceServer<T> {
@@ -11330,7 +12674,10 @@ pub mod queue_service_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -11385,18 +12732,26 @@ pub mod queue_service_server {
                 "/timberline.v1.QueueService/Consume" => {
                     #[allow(non_camel_case_types)]
                     struct ConsumeSvc<T: QueueService>(pub Arc<T>);
-                    impl<T: QueueService> tonic::server::StreamingService<super::ConsumeRequest> for ConsumeSvc<T> {
+                    impl<
+                        T: QueueService,
+                    > tonic::server::StreamingService<super::ConsumeRequest>
+                    for ConsumeSvc<T> {
                         type Response = super::ConsumeResponse;
                         type ResponseStream = T::ConsumeStream;
-                        type Future =
-                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<tonic::Streaming<super::ConsumeRequest>>,
+                            request: tonic::Request<
+                                tonic::Streaming<super::ConsumeRequest>,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as QueueService>::consume(&inner, request).await };
+                            let fut = async move {
+                                <T as QueueService>::consume(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -11425,16 +12780,23 @@ pub mod queue_service_server {
                 "/timberline.v1.QueueService/Receive" => {
                     #[allow(non_camel_case_types)]
                     struct ReceiveSvc<T: QueueService>(pub Arc<T>);
-                    impl<T: QueueService> tonic::server::UnaryService<super::ReceiveRequest> for ReceiveSvc<T> {
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::ReceiveRequest>
+                    for ReceiveSvc<T> {
                         type Response = super::ReceiveResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ReceiveRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as QueueService>::receive(&inner, request).await };
+                            let fut = async move {
+                                <T as QueueService>::receive(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -11463,9 +12825,15 @@ pub mod queue_service_server {
                 "/timberline.v1.QueueService/Acknowledge" => {
                     #[allow(non_camel_case_types)]
                     struct AcknowledgeSvc<T: QueueService>(pub Arc<T>);
-                    impl<T: QueueService> tonic::server::UnaryService<super::AcknowledgeRequest> for AcknowledgeSvc<T> {
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::AcknowledgeRequest>
+                    for AcknowledgeSvc<T> {
                         type Response = super::AcknowledgeResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AcknowledgeRequest>,
@@ -11502,9 +12870,15 @@ pub mod queue_service_server {
                 "/timberline.v1.QueueService/ListQueues" => {
                     #[allow(non_camel_case_types)]
                     struct ListQueuesSvc<T: QueueService>(pub Arc<T>);
-                    impl<T: QueueService> tonic::server::UnaryService<super::ListQueuesRequest> for ListQueuesSvc<T> {
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::ListQueuesRequest>
+                    for ListQueuesSvc<T> {
                         type Response = super::ListQueuesResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ListQueuesRequest>,
@@ -11541,11 +12915,15 @@ pub mod queue_service_server {
                 "/timberline.v1.QueueService/DescribeQueue" => {
                     #[allow(non_camel_case_types)]
                     struct DescribeQueueSvc<T: QueueService>(pub Arc<T>);
-                    impl<T: QueueService> tonic::server::UnaryService<super::DescribeQueueRequest>
-                        for DescribeQueueSvc<T>
-                    {
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::DescribeQueueRequest>
+                    for DescribeQueueSvc<T> {
                         type Response = super::DescribeQueueResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::DescribeQueueRequest>,
@@ -11582,19 +12960,23 @@ pub mod queue_service_server {
                 "/timberline.v1.QueueService/DescribeQueueConfig" => {
                     #[allow(non_camel_case_types)]
                     struct DescribeQueueConfigSvc<T: QueueService>(pub Arc<T>);
-                    impl<T: QueueService>
-                        tonic::server::UnaryService<super::DescribeQueueConfigRequest>
-                        for DescribeQueueConfigSvc<T>
-                    {
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::DescribeQueueConfigRequest>
+                    for DescribeQueueConfigSvc<T> {
                         type Response = super::DescribeConfigResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::DescribeQueueConfigRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as QueueService>::describe_queue_config(&inner, request).await
+                                <T as QueueService>::describe_queue_config(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -11624,19 +13006,23 @@ pub mod queue_service_server {
                 "/timberline.v1.QueueService/AlterQueueConfig" => {
                     #[allow(non_camel_case_types)]
                     struct AlterQueueConfigSvc<T: QueueService>(pub Arc<T>);
-                    impl<T: QueueService>
-                        tonic::server::UnaryService<super::AlterQueueConfigRequest>
-                        for AlterQueueConfigSvc<T>
-                    {
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::AlterQueueConfigRequest>
+                    for AlterQueueConfigSvc<T> {
                         type Response = super::AlterQueueConfigResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AlterQueueConfigRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as QueueService>::alter_queue_config(&inner, request).await
+                                <T as QueueService>::alter_queue_config(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -11666,9 +13052,15 @@ pub mod queue_service_server {
                 "/timberline.v1.QueueService/ResetQueue" => {
                     #[allow(non_camel_case_types)]
                     struct ResetQueueSvc<T: QueueService>(pub Arc<T>);
-                    impl<T: QueueService> tonic::server::UnaryService<super::ResetQueueRequest> for ResetQueueSvc<T> {
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::ResetQueueRequest>
+                    for ResetQueueSvc<T> {
                         type Response = super::ResetOffsetsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ResetQueueRequest>,
@@ -11705,9 +13097,15 @@ pub mod queue_service_server {
                 "/timberline.v1.QueueService/DeleteQueue" => {
                     #[allow(non_camel_case_types)]
                     struct DeleteQueueSvc<T: QueueService>(pub Arc<T>);
-                    impl<T: QueueService> tonic::server::UnaryService<super::DeleteQueueRequest> for DeleteQueueSvc<T> {
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::DeleteQueueRequest>
+                    for DeleteQueueSvc<T> {
                         type Response = super::DeleteQueueResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::DeleteQueueRequest>,
@@ -11744,11 +13142,15 @@ pub mod queue_service_server {
                 "/timberline.v1.QueueService/RedriveQueue" => {
                     #[allow(non_camel_case_types)]
                     struct RedriveQueueSvc<T: QueueService>(pub Arc<T>);
-                    impl<T: QueueService> tonic::server::UnaryService<super::RedriveQueueRequest>
-                        for RedriveQueueSvc<T>
-                    {
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::RedriveQueueRequest>
+                    for RedriveQueueSvc<T> {
                         type Response = super::RedriveQueueResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::RedriveQueueRequest>,
@@ -11785,19 +13187,23 @@ pub mod queue_service_server {
                 "/timberline.v1.QueueService/RedriveSelection" => {
                     #[allow(non_camel_case_types)]
                     struct RedriveSelectionSvc<T: QueueService>(pub Arc<T>);
-                    impl<T: QueueService>
-                        tonic::server::UnaryService<super::RedriveSelectionRequest>
-                        for RedriveSelectionSvc<T>
-                    {
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::RedriveSelectionRequest>
+                    for RedriveSelectionSvc<T> {
                         type Response = super::RedriveQueueResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::RedriveSelectionRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as QueueService>::redrive_selection(&inner, request).await
+                                <T as QueueService>::redrive_selection(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -11827,19 +13233,23 @@ pub mod queue_service_server {
                 "/timberline.v1.QueueService/ListQueueRecords" => {
                     #[allow(non_camel_case_types)]
                     struct ListQueueRecordsSvc<T: QueueService>(pub Arc<T>);
-                    impl<T: QueueService>
-                        tonic::server::UnaryService<super::ListQueueRecordsRequest>
-                        for ListQueueRecordsSvc<T>
-                    {
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::ListQueueRecordsRequest>
+                    for ListQueueRecordsSvc<T> {
                         type Response = super::ListQueueRecordsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ListQueueRecordsRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as QueueService>::list_queue_records(&inner, request).await
+                                <T as QueueService>::list_queue_records(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -11869,19 +13279,23 @@ pub mod queue_service_server {
                 "/timberline.v1.QueueService/AlterQueueRecords" => {
                     #[allow(non_camel_case_types)]
                     struct AlterQueueRecordsSvc<T: QueueService>(pub Arc<T>);
-                    impl<T: QueueService>
-                        tonic::server::UnaryService<super::AlterQueueRecordsRequest>
-                        for AlterQueueRecordsSvc<T>
-                    {
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::AlterQueueRecordsRequest>
+                    for AlterQueueRecordsSvc<T> {
                         type Response = super::AlterQueueRecordsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AlterQueueRecordsRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as QueueService>::alter_queue_records(&inner, request).await
+                                <T as QueueService>::alter_queue_records(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -11908,19 +13322,25 @@ pub mod queue_service_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -12087,10 +13507,10 @@ pub mod registry_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Requires feature level 12. Any broker serves these calls.
     #[derive(Debug, Clone)]
     pub struct RegistryServiceClient<T> {
@@ -12130,13 +13550,14 @@ pub mod registry_service_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             RegistryServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -12176,57 +13597,77 @@ pub mod registry_service_client {
         pub async fn call_registry(
             &mut self,
             request: impl tonic::IntoRequest<super::CallRegistryRequest>,
-        ) -> std::result::Result<tonic::Response<super::CallRegistryResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::CallRegistryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/timberline.v1.RegistryService/CallRegistry");
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.RegistryService/CallRegistry",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.RegistryService",
-                "CallRegistry",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.RegistryService", "CallRegistry"),
+                );
             self.inner.unary(req, path, codec).await
         }
         pub async fn describe_registry(
             &mut self,
             request: impl tonic::IntoRequest<super::DescribeRegistryRequest>,
         ) -> std::result::Result<tonic::Response<super::RegistryStatus>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.RegistryService/DescribeRegistry",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.RegistryService",
-                "DescribeRegistry",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.RegistryService", "DescribeRegistry"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Changes the cluster's role. Repeating a change has no effect.
         pub async fn alter_registry(
             &mut self,
             request: impl tonic::IntoRequest<super::AlterRegistryRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlterRegistryResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::AlterRegistryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::codec::SizedCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.RegistryService/AlterRegistry",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new(
-                "timberline.v1.RegistryService",
-                "AlterRegistry",
-            ));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.RegistryService", "AlterRegistry"),
+                );
             self.inner.unary(req, path, codec).await
         }
     }
@@ -12239,7 +13680,7 @@ pub mod registry_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with RegistryServiceServer.
@@ -12250,7 +13691,10 @@ pub mod registry_service_server {
         async fn call_registry(
             &self,
             request: tonic::Request<super::CallRegistryRequest>,
-        ) -> std::result::Result<tonic::Response<super::CallRegistryResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::CallRegistryResponse>,
+            tonic::Status,
+        >;
         async fn describe_registry(
             &self,
             request: tonic::Request<super::DescribeRegistryRequest>,
@@ -12259,7 +13703,10 @@ pub mod registry_service_server {
         async fn alter_registry(
             &self,
             request: tonic::Request<super::AlterRegistryRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlterRegistryResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::AlterRegistryResponse>,
+            tonic::Status,
+        >;
     }
     /// Requires feature level 12. Any broker serves these calls.
     #[derive(Debug)]
@@ -12283,7 +13730,10 @@ pub mod registry_service_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -12338,11 +13788,15 @@ pub mod registry_service_server {
                 "/timberline.v1.RegistryService/CallRegistry" => {
                     #[allow(non_camel_case_types)]
                     struct CallRegistrySvc<T: RegistryService>(pub Arc<T>);
-                    impl<T: RegistryService> tonic::server::UnaryService<super::CallRegistryRequest>
-                        for CallRegistrySvc<T>
-                    {
+                    impl<
+                        T: RegistryService,
+                    > tonic::server::UnaryService<super::CallRegistryRequest>
+                    for CallRegistrySvc<T> {
                         type Response = super::CallRegistryResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::CallRegistryRequest>,
@@ -12379,19 +13833,23 @@ pub mod registry_service_server {
                 "/timberline.v1.RegistryService/DescribeRegistry" => {
                     #[allow(non_camel_case_types)]
                     struct DescribeRegistrySvc<T: RegistryService>(pub Arc<T>);
-                    impl<T: RegistryService>
-                        tonic::server::UnaryService<super::DescribeRegistryRequest>
-                        for DescribeRegistrySvc<T>
-                    {
+                    impl<
+                        T: RegistryService,
+                    > tonic::server::UnaryService<super::DescribeRegistryRequest>
+                    for DescribeRegistrySvc<T> {
                         type Response = super::RegistryStatus;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::DescribeRegistryRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as RegistryService>::describe_registry(&inner, request).await
+                                <T as RegistryService>::describe_registry(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -12421,19 +13879,23 @@ pub mod registry_service_server {
                 "/timberline.v1.RegistryService/AlterRegistry" => {
                     #[allow(non_camel_case_types)]
                     struct AlterRegistrySvc<T: RegistryService>(pub Arc<T>);
-                    impl<T: RegistryService>
-                        tonic::server::UnaryService<super::AlterRegistryRequest>
-                        for AlterRegistrySvc<T>
-                    {
+                    impl<
+                        T: RegistryService,
+                    > tonic::server::UnaryService<super::AlterRegistryRequest>
+                    for AlterRegistrySvc<T> {
                         type Response = super::AlterRegistryResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AlterRegistryRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as RegistryService>::alter_registry(&inner, request).await
+                                <T as RegistryService>::alter_registry(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -12460,19 +13922,25 @@ pub mod registry_service_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
