@@ -21,7 +21,7 @@ use crate::settings::{Config, READ_ONLY_OVERRIDE, READ_WRITE};
 pub(crate) const STORED_BYTES_MAX: usize = 256 << 20;
 /// What a version or a setting costs besides its text.
 const ENTRY_BYTES: usize = 1024;
-/// Maximum number of cleared versions that one batch deletes.
+/// Maximum number of cleared keys that one batch deletes.
 const DELETED_MAX: usize = 100;
 
 /// The registry's content.

@@ -1,4 +1,4 @@
-//! Applies the topic's records, with the result that a replay after compaction would have.
+//! Applies the topic's records. Except for conflicting IDs, compaction must not change the result.
 
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;

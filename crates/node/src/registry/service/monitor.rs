@@ -15,7 +15,7 @@ use crate::base::metrics::catalog::{
 use crate::base::metrics::text::Text;
 use crate::base::tasks::Task;
 
-/// Also how long a broker may go on accepting a deleted schema.
+/// Also how long a broker may still accept a deleted schema.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const FAILURE_TOLERANCE: Duration = Duration::from_secs(5);
 
