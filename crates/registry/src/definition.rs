@@ -4,9 +4,22 @@ use md5::{Digest, Md5};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use timberline_schema::{Format, Reference, Schema};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+use xxhash_rust::xxh3::xxh3_128;
 
 use crate::error::{Result, fail};
+
+const HASH_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
+/// All bits for the bytes that belong to words, and none for the others.
+static WORD_MASKS: [u64; 256] = {
+    let (mut masks, mut byte) = ([0; 256], 0_u8);
+    while byte.is_ascii() {
+        if byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.') {
+            masks[byte as usize] = u64::MAX;
+        }
+        byte += 1;
+    }
+    masks
+};
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Definition {
@@ -147,17 +160,18 @@ impl Definition {
     /// A hash that finds candidates for an equal schema without parsing. It ignores the order of
     /// the words, and the qualifiers of Protobuf's names.
     pub(crate) fn word_hash(&self) -> u64 {
-        let words = self
-            .text
-            .as_bytes()
-            .split(|byte| !byte.is_ascii_alphanumeric() && !matches!(byte, b'_' | b'.'));
-        let words = words
-            .filter(|word| !word.is_empty())
-            .filter_map(|word| match self.format {
-                Format::Protobuf => word.rsplit(|byte| *byte == b'.').next(),
-                _ => Some(word),
-            });
-        words.map(xxh3_64).fold(0, u64::wrapping_add)
+        let drops_qualifiers = self.format == Format::Protobuf;
+        let (mut sum, mut word) = (0_u64, 0_u64);
+        // Words are short, so one pass without branches is faster than splitting the text.
+        for &byte in self.text.as_bytes().iter().chain(b" ") {
+            let mask = WORD_MASKS[usize::from(byte)];
+            sum = sum.wrapping_add((word ^ (word >> 32)) & !mask);
+            word = (word.rotate_left(5) ^ u64::from(byte)).wrapping_mul(HASH_FACTOR) & mask;
+            if drops_qualifiers && byte == b'.' {
+                word = 0;
+            }
+        }
+        sum
     }
 
     /// The MD5 of the text, references and metadata, as in Confluent's registry. Rules are hashed

@@ -73,10 +73,16 @@ impl Key {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let plain = |kind: &str, subject: Option<&str>| json!({"keytype": kind, "subject": subject, "magic": 0});
+        let plain = |kind: &str, subject: Option<&str>| {
+            let subject = Value::from(subject);
+            format!(r#"{{"keytype":"{kind}","subject":{subject},"magic":0}}"#)
+        };
         let json = match self {
             Key::Schema(subject, version) => {
-                json!({"keytype": "SCHEMA", "subject": subject, "version": version, "magic": 1})
+                let subject = Value::from(subject.as_str());
+                format!(
+                    r#"{{"keytype":"SCHEMA","subject":{subject},"version":{version},"magic":1}}"#
+                )
             }
             Key::Config(scope) => plain("CONFIG", scope.as_deref()),
             Key::Mode(scope) => plain("MODE", scope.as_deref()),
@@ -85,7 +91,7 @@ impl Key {
             Key::HighestId => plain("NOOP", Some(HIGHEST_ID)),
             Key::Noop => plain("NOOP", None),
         };
-        json.to_string().into_bytes()
+        json.into_bytes()
     }
 }
 
