@@ -214,7 +214,7 @@ impl Registry {
         self.host.replicas.shards.submit(
             partition.replica,
             Work::Batch {
-                batch,
+                batch: batch.clone(),
                 rules,
                 ticket,
             },
@@ -222,6 +222,9 @@ impl Registry {
         let outcome = outcome
             .await
             .unwrap_or_else(|_| Err(Box::new(api_errors::draining())));
+        if outcome.is_ok() {
+            self.apply_own(partition.topic, &batch);
+        }
         outcome.map(drop).map_err(|error| match error.reason {
             Some(Reason::OffsetMismatch) => changed_meanwhile(),
             Some(Reason::StorageFull) => *error,

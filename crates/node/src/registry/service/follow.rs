@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
+use timberline_record::Batch;
 use timberline_state::metadata::table::id_bytes;
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -19,6 +20,8 @@ use crate::registry::topic;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(25);
+/// A larger batch is not applied on a network thread.
+const OWN_BATCH_BYTES_MAX: usize = 16 << 10;
 
 impl Registry {
     /// Applies every change that was acknowledged before this call.
@@ -69,6 +72,20 @@ impl Registry {
             self.is_unavailable.store(false, Ordering::Relaxed);
         }
         Ok(())
+    }
+
+    /// Applies a batch that this broker has committed, so that the next change need not read it
+    /// back. If the view is in use, a later read applies it.
+    pub(super) fn apply_own(&self, topic: Uuid, batch: &Batch) {
+        if batch.bytes().len() <= OWN_BATCH_BYTES_MAX
+            && let Ok(_following) = self.following.try_lock()
+            && let Ok(mut view) = self.view.try_write()
+            && view.check_complete(Some(topic)).is_ok()
+            && view.position.next_offset == batch.header().base_offset
+            && view.extend(batch).is_err()
+        {
+            *view = View::empty(Some(topic));
+        }
     }
 
     /// Reads and applies some batches. Returns whether they were the last.

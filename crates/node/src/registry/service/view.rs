@@ -62,6 +62,22 @@ impl View {
         last.next_offset > 0 && (was_recovered || was_compacted || read.log_start > last.log_start)
     }
 
+    /// Applies a committed batch that begins at this view's position.
+    pub(super) fn extend(&mut self, batch: &Batch) -> Result<(), timberline_record::Error> {
+        for record in batch.records(&Limits::stored())? {
+            let record = record?;
+            let key = record.key.as_deref().unwrap_or_default();
+            self.state
+                .apply(record.offset, key, record.value.as_deref());
+            self.position.next_offset = record.offset + 1;
+        }
+        if self.state.reserved_at() >= Some(batch.header().base_offset) {
+            self.reserved_in = self.position.term;
+        }
+        self.position.end_offset = self.position.next_offset;
+        Ok(())
+    }
+
     /// Applies the read that continues this view, or starts over. Returns whether that was the end.
     pub(super) fn apply(
         &mut self,
