@@ -77,10 +77,10 @@ pub use server::last_resort;
 pub use server::{Descriptors, RunningNode, Start, listener_tls};
 pub use session::audit::Change as AuditedChange;
 pub use session::{
-    Call, Caller, EpochEnd, Epochs, Flow, Isolation, LockedRecords, Member, MemberEvent,
+    Call, Caller, Deferred, EpochEnd, Epochs, Flow, Isolation, LockedRecords, Member, MemberEvent,
     MetadataRetry, Next, Operation, Overview, PendingScram, Prepared, ProduceMode,
     ProducerIdentity, QueueFetch, QueueHeartbeat, QueueLimits, QueueWorker, QueuedCommit,
-    ReadOptions, Reader, ReplyTo, Resource, Retry, Session, TransactionEnd, Via, Watch,
+    ReadOptions, Reader, ReplyTo, Resource, Session, TransactionEnd, Via, Watch,
 };
 pub use timberline_state::transactions::api::{
     ListFilter as ListedTransactions, State as TransactionState, View as TransactionView,

@@ -12,7 +12,9 @@ use std::time::Instant;
 
 use futures::{Stream, TryFutureExt};
 use prost::Message;
-use timberline_node::{AckSink, ActiveCall, BatchAck, Flow, ProduceMode, ReplyTo, Retry, Session};
+use timberline_node::{
+    AckSink, ActiveCall, BatchAck, Deferred, Flow, ProduceMode, ReplyTo, Session,
+};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     GoAway, Hello, ProduceAck, ProduceBatch, ProduceFailure, ProduceHello, ProduceRequest,
@@ -32,7 +34,7 @@ const IN_FLIGHT_PER_PARTITION: i32 = 5;
 const MESSAGES_PER_POLL: usize = 32;
 
 /// The future that validates and submits a batch, if its topic needs one.
-type Validation = Option<Retry<()>>;
+type Validation = Option<Deferred<()>>;
 
 enum Phase {
     /// The stream accepts only the initial hello message.
@@ -61,7 +63,7 @@ pub(super) struct ProduceStream<I> {
     paused: Option<Pin<Box<Sleep>>>,
     /// A batch whose schemas are being validated, or that fails permanently unless the local
     /// metadata is stale. Reading pauses until that is known.
-    recheck: Option<(ProduceBatch, Retry<Validation>)>,
+    deferred: Option<(ProduceBatch, Deferred<Validation>)>,
     joining: PendingJoins,
     draining: Pin<Box<dyn Future<Output = ()> + Send>>,
     drained: bool,
@@ -82,7 +84,7 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
             in_flight_bytes: 0,
             held_since: None,
             paused: None,
-            recheck: None,
+            deferred: None,
             joining: PendingJoins::default(),
             drained: false,
             _active: active,
@@ -195,7 +197,7 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
             })
         });
         match retry {
-            Some(retry) => self.recheck = Some((message, retry)),
+            Some(retry) => self.deferred = Some((message, retry)),
             None => self.submitted(message, result),
         }
     }
@@ -204,7 +206,7 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
         match result {
             Err(error) => self.reject(message, &error),
             Ok(Some(validation)) => {
-                self.recheck = Some((message, Box::pin(validation.map_ok(|()| None))))
+                self.deferred = Some((message, Box::pin(validation.map_ok(|()| None))))
             }
             Ok(None) => {
                 self.in_flight += 1;
@@ -225,13 +227,13 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
             })));
     }
 
-    /// Advances the batch in `recheck`. Returns false while it is still waiting.
-    fn poll_recheck(&mut self, context: &mut Context<'_>) -> bool {
-        while let Some((_, retry)) = &mut self.recheck {
+    /// Advances the batch in `deferred`. Returns false while it is still waiting.
+    fn poll_deferred(&mut self, context: &mut Context<'_>) -> bool {
+        while let Some((_, retry)) = &mut self.deferred {
             let Poll::Ready(result) = retry.as_mut().poll(context) else {
                 return false;
             };
-            if let Some((message, _)) = self.recheck.take() {
+            if let Some((message, _)) = self.deferred.take() {
                 self.submitted(message, result);
             }
         }
@@ -306,7 +308,7 @@ impl<I: Requests<ProduceRequest>> Stream for ProduceStream<I> {
                 }
                 continue;
             }
-            if !this.poll_recheck(context) {
+            if !this.poll_deferred(context) {
                 return Poll::Pending;
             }
             if let Poll::Ready((message, number)) = this.joining.poll(&this.session, context) {

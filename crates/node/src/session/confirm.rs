@@ -20,8 +20,8 @@ use crate::replication::terms::confirm_leadership;
 /// stream's later requests.
 const STREAM_WAIT: Duration = Duration::from_secs(1);
 
-/// A retry that runs once the metadata is current.
-pub type Retry<T> = BoxFuture<'static, Result<T, ApiError>>;
+/// The part of a request that must wait, such as for current metadata or for validation.
+pub type Deferred<T> = BoxFuture<'static, Result<T, ApiError>>;
 
 /// Decides whether errors of one request are final. Confirms the metadata at most once.
 #[derive(Default)]
@@ -84,7 +84,7 @@ impl Session {
         &self,
         error: &ApiError,
         attempt: impl FnOnce(&Session) -> Result<T, ApiError> + Send + 'static,
-    ) -> Option<Retry<T>> {
+    ) -> Option<Deferred<T>> {
         let (session, error) = may_be_stale(error).then(|| (self.clone(), error.clone()))?;
         Some(Box::pin(async move {
             MetadataRetry::default().prepare(&session, error).await?;

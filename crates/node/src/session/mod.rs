@@ -59,7 +59,7 @@ pub use access::{Operation, Resource};
 pub use caller::{Caller, Via};
 pub use calls::groups::commit::QueuedCommit;
 pub use calls::queues::QueueHeartbeat;
-pub use confirm::{MetadataRetry, Retry};
+pub use confirm::{Deferred, MetadataRetry};
 pub use locked_records::LockedRecords;
 pub use login::PendingScram;
 pub use lookup::EpochEnd;

@@ -10,7 +10,7 @@ use timberline_replica::WriteOptions;
 use timberline_state::topic::config::TopicConfig;
 use tokio::sync::oneshot;
 
-use super::{Operation, Retry, Session};
+use super::{Deferred, Operation, Session};
 use crate::base::api_errors;
 use crate::base::config::BrokerConfig;
 use crate::node::Node;
@@ -80,7 +80,7 @@ impl Session {
         batch: Bytes,
         mode: ProduceMode,
         reply_to: ReplyTo<'_>,
-    ) -> Result<Option<Retry<()>>, ApiError> {
+    ) -> Result<Option<Deferred<()>>, ApiError> {
         let node = &self.node;
         let arrived = node.tracing.arrived();
         let topic = self.topic_by_id(Operation::Write, topic_id)?;
