@@ -137,3 +137,31 @@ def test_everything_waits_for_the_feature_level(start):
     cluster.command("cluster", "level", "--raise", 12, "--yes")
     for command in commands:
         cluster.command(*command.split())
+
+
+def test_ids_are_skipped_after_a_trim(cluster):
+    assert [cluster.register("a", "int"), cluster.register("b", "long")] == [1, 2]
+    cluster.command("registry", "disable")
+    cluster.command("topic", "config", "_schemas", "--set", "cleanup.policy=delete")
+    cluster.command("topic", "trim", "_schemas", "--all", "--yes")
+    cluster.command("topic", "config", "_schemas", "--set", "cleanup.policy=compact")
+    cluster.command("registry", "enable")
+    cluster.command("registry", "promote")
+    assert [cluster.register("c", "float"), cluster.register("d", "string")] == [100_001, 100_002]
+
+
+def test_a_restored_topic_is_not_replaced_by_a_new_registry(start, tmp_path_factory):
+    cluster = start(1, {"tier.url": tmp_path_factory.mktemp("store"), "backup.pause_max": "1s"})
+    cluster.command("registry", "enable", "--topic", "own")
+    cluster.register("a", "int")
+    wait_for("a restore point", lambda: cluster.run("backup", "create").returncode == 0)
+    cluster.command("topic", "restore", "own", "--as", "copy", "--wait")
+    cluster.command("registry", "disable")
+    cluster.command("topic", "delete", "own", "--yes")
+    assert call(cluster.registry_port(), "POST", "/subjects/b/versions", {"schema": '"long"'})[0] == 503
+
+
+def test_one_text_has_a_guid_for_each_format(cluster):
+    ids = [cluster.register(kind, {"type": "array", "items": {"type": "string", "a": 1}}, schemaType=kind) for kind in ("AVRO", "JSON")]
+    headers = {"Confluent-Accept-Unknown-Properties": "true"}
+    assert len({call(cluster.registry_port(), "GET", f"/schemas/ids/{one}", **headers)[1]["guid"] for one in ids}) == 2

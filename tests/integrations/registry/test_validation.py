@@ -81,3 +81,15 @@ def test_a_web_page_cannot_use_the_registry(cluster):
     assert call(port, "GET", "/subjects", Host="page.invalid", **{"User-Agent": "Mozilla/5.0"})[0] == 403
     assert call(port, "GET", "/subjects", Host="balancer.invalid") == (200, [])
     assert cluster.query("topic", "list") == []
+
+
+def test_a_redrive_does_not_republish_an_invalid_record(cluster):
+    cluster.register("jobs-value", "int")
+    cluster.command("queue", "create", "jobs", "--attempts", 1, "--dead-letters", "dead")
+    send(producer(cluster), "jobs", framed(1, b"\2"), b"invalid")
+    cluster.run("queue", "work", "jobs", "-n", 2, "--", "false")
+    wait_for("the dead letters", lambda: cluster.query("queue", "describe", "jobs")["dead_lettered"] == 2)
+    cluster.command("topic", "trim", "jobs", "--all", "--yes")
+    cluster.command("topic", "config", "jobs", "--set", "schema.validation.value=content")
+    assert "does not accept the copy" in cluster.run("queue", "redrive", "jobs", "--republish").stderr
+    assert decoded(cluster, "jobs") == [1]

@@ -120,6 +120,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn ids_are_skipped_once_after_an_unclean_recovery() {
+        let mut view = View::empty(Some(Uuid::max()));
+        assert_eq!(view.reservation(), []);
+        view.position.term = TERM_STRIDE;
+        let mut builder = timberline_record::BatchBuilder::with_options(Default::default());
+        for Record { key, value } in view.reservation() {
+            builder
+                .append(0, Some(&key), value.as_deref(), &[])
+                .unwrap();
+        }
+        view.extend(&builder.build(None).unwrap()).unwrap();
+        assert_eq!(
+            (view.position.next_offset, view.reservation()),
+            (1, Vec::new())
+        );
+    }
+
+    #[test]
     fn the_replay_starts_over_only_if_the_log_may_have_lost_something() {
         let read = |end_offset, log_start, compacted_below, term| ReadSchemasResponse {
             batches: Vec::new(),
