@@ -295,7 +295,11 @@ async fn verify(
         );
         tracing::error!(points, cause = %cause.unwrap_or_default().what, "restore points are damaged");
     }
-    if may_repair && !round.newest.is_empty() && backup.is_on() {
+    // The objects of a point that was discarded meanwhile are not lost.
+    let is_retained = checked
+        .newest()
+        .is_some_and(|point| catalog.point(point.number).is_some());
+    if may_repair && is_retained && !round.newest.is_empty() && backup.is_on() {
         let of_objects = (round.newest.iter()).filter(|loss| loss.log.is_some() && !loss.is_pack);
         *backup.repairs.lock() = Some(Arc::new(Repairs {
             has_lost_pack: round.newest.iter().any(|loss| loss.is_pack),

@@ -122,12 +122,19 @@ async fn discarding_the_points_frees_all_that_no_pin_keeps() {
     site.admin.trim("pinned", &all, false).await.unwrap();
     assert!(site.objects(".seg").len() > kept.len() + 2);
     assert_eq!(site.admin.discard_restore_points().await.unwrap(), [point]);
-    until("the objects are deleted", async || {
+    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
+    loop {
+        let (segments, points) = (site.objects(".seg"), site.objects(".point"));
         // An upload may have ended just after the point.
-        let are_kept = site.objects(".seg").iter().all(|path| kept.contains(path));
-        (are_kept && site.objects(".point").len() == 1).then_some(())
-    })
-    .await;
+        if segments.iter().all(|path| kept.contains(path)) && points.len() == 1 {
+            break;
+        }
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "{segments:?}, {points:?}; pinned: {kept:?}"
+        );
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
     site.restore_topic("pinned", "before", &point).await;
     site.check("before", 0..6).await;
     let next = site.point(false).await;
