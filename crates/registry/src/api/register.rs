@@ -133,7 +133,16 @@ impl Call<'_> {
 
     /// A GUID does not cover the format, and one text can be both Avro and JSON Schema.
     fn unused_guid(&self, definition: &Definition) -> Option<u128> {
-        (definition.guid()..=u128::MAX)
+        // Nor does it cover the content of references, which may differ from a deleted schema's.
+        let highest = self.state.highest_id.unsigned_abs();
+        let may_be_reused =
+            !definition.references.is_empty() && self.state.schemas.len() < highest as usize;
+        let salt = if may_be_reused {
+            u128::from(highest) << 64
+        } else {
+            0
+        };
+        (definition.guid() ^ salt..=u128::MAX)
             .find(|guid| self.state.ids(SchemaId::Guid(*guid)).is_empty())
     }
 

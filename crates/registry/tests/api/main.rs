@@ -503,3 +503,24 @@ fn a_referenced_version_number_is_not_assigned_again() {
     registry.register("gone", record(json!([]))).unwrap();
     assert_eq!(registry.call("GET /subjects/gone/versions"), Ok(json!([2])));
 }
+
+#[test]
+fn a_deleted_guid_does_not_get_other_references() {
+    let mut registry = Registry::default();
+    let [first, second] = [4, 8].map(|size| {
+        let fixed = json!({"type": "fixed", "name": "F", "size": size});
+        registry
+            .register("f", json!({"schema": fixed.to_string()}))
+            .unwrap();
+        let references = json!([{"name": "F", "subject": "f", "version": 1}]);
+        registry
+            .register("a", json!({"schema": r#"["F"]"#, "references": references}))
+            .unwrap();
+        let request = Request::new("GET", "/subjects/a/versions/1", false);
+        let found = handle(&registry.state, &registry, &request, &[]).unwrap();
+        registry.purge("a");
+        registry.purge("f");
+        serde_json::from_str::<Value>(&found.body).unwrap()["guid"].clone()
+    });
+    assert_ne!(first, second);
+}
