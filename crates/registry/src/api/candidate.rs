@@ -113,7 +113,7 @@ impl Call<'_> {
         self.describe(subject, found.ok_or_else(Error::no_schema)?)
     }
 
-    /// Without a version, the result is that of a registration.
+    /// Without a version, compares with those that the subject's level covers.
     pub(super) fn check(&self, subject: &str, version: Option<&str>) -> Result<Value> {
         self.access.require(Right::Read(subject))?;
         let only = match version {
@@ -125,8 +125,10 @@ impl Call<'_> {
             None => None,
         };
         let candidate = self.candidate(subject, self.definition(&parse_body(self.body)?)?)?;
-        let is_registered = only.is_none() && self.existing(subject, &candidate, false).is_some();
-        let problems = if is_registered {
+        let latest = self.latest(subject, false).ok().map(|(number, _)| number);
+        let existing = self.existing(subject, &candidate, false);
+        let is_latest = existing.is_some_and(|(number, _)| Some(number) == latest);
+        let problems = if only.is_none() && is_latest {
             Vec::new()
         } else {
             self.problems(subject, &candidate, only)

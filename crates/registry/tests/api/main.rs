@@ -524,3 +524,13 @@ fn a_deleted_guid_does_not_get_other_references() {
     });
     assert_ne!(first, second);
 }
+
+#[test]
+fn an_earlier_version_is_compared_with_the_latest() {
+    let mut registry = Registry::default();
+    let [int, long] = [r#""int""#, r#""long""#].map(|schema| json!({"schema": schema}));
+    registry.register("a", int.clone()).unwrap();
+    registry.register("a", long).unwrap();
+    let result = registry.send("POST /compatibility/subjects/a/versions", int);
+    assert_eq!(result, Ok(json!({"is_compatible": false})));
+}

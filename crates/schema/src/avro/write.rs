@@ -15,7 +15,7 @@ struct Writer<'a> {
     named: &'a [Named],
     out: &'a mut Vec<u8>,
     budget: Budget,
-    /// A default states a decimal's bytes, not its digits.
+    /// A default has only Avro's own forms: a decimal's bytes, a time's number, a union's bare value.
     is_in_default: bool,
 }
 
@@ -91,8 +91,10 @@ impl Writer<'_> {
             (Type::Null, Value::Null) => {}
             (Type::Boolean, Value::Bool(value)) => self.out.push(u8::from(*value)),
             (Type::Int(logical) | Type::Long(logical), _) => {
-                let number = json.as_i64().or_else(|| logical.parse_time(json.as_str()?));
+                let text = json.as_str().filter(|_| !self.is_in_default);
+                let number = json.as_i64().or_else(|| logical.parse_time(text?));
                 if number.is_none()
+                    && !self.is_in_default
                     && let Some(example) = logical.show_time(0)
                 {
                     fail!("expected a number, or a time since 1970 in the form {example}");
@@ -225,7 +227,7 @@ impl Writer<'_> {
         self.budget.spend(branches.len() / 8)?;
         let only_entry = json
             .as_object()
-            .filter(|object| object.len() == 1)
+            .filter(|object| object.len() == 1 && !self.is_in_default)
             .and_then(|object| object.iter().next());
         let tagged = only_entry.and_then(|(name, value)| {
             Some((

@@ -49,7 +49,7 @@ impl<'a> Resolver<'a> {
         let scope = Scope {
             base: Rc::new(join(&default, name).unwrap_or(default)),
             resource: document,
-            is_modern: draft.contains("/draft/20"),
+            is_modern: draft.is_empty() || draft.contains("/draft/20"),
             id_keyword: if draft.contains("draft-04") {
                 "id"
             } else {

@@ -99,3 +99,18 @@ fn a_default_has_the_first_matching_type_of_a_union() {
     );
     assert!(round_trip(&schema, "{}").contains("double"));
 }
+
+#[test]
+fn a_default_cannot_use_the_forms_of_json_input() {
+    let record = |fields| json!({"type": "record", "name": "R", "fields": fields});
+    for (kind, default) in [
+        (
+            json!({"type": "int", "logicalType": "date"}),
+            json!("1970-01-01"),
+        ),
+        (json!(["null", "string"]), json!({"string": "x"})),
+    ] {
+        let new = record(json!([{"name": "a", "type": kind, "default": default}]));
+        assert_eq!(directions(Avro, record(json!([])), new), (false, true));
+    }
+}

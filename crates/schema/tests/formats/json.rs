@@ -213,3 +213,14 @@ fn the_official_test_suite_passes() {
     eprintln!("{passed} passed, {refused} refused");
     assert!(passed > 0 && wrong.is_empty(), "{wrong:#?}");
 }
+
+#[test]
+fn without_a_draft_the_newer_keywords_count() {
+    let tuple = |kind| json!({"prefixItems": [{"type": kind}]});
+    assert_eq!(
+        directions(Json, tuple("integer"), tuple("string")),
+        (false, false)
+    );
+    let bounded = json!({"$ref": "#/$defs/a", "maximum": 1, "$defs": {"a": {}}});
+    assert!(parse(Json, bounded).validate(&envelope(b"2")).is_err());
+}
