@@ -193,6 +193,18 @@ impl Api {
         }
     }
 
+    /// Whether the registry implements an optional path. A refusal or an outage is an error.
+    pub(super) async fn supports(&self, target: &str) -> Result<bool, Failure> {
+        match Box::pin(self.exchange(Method::GET, target, Bytes::new()))
+            .await?
+            .0
+        {
+            200 => Ok(true),
+            400 | 404 | 405 | 422 | 501 => Ok(false),
+            _ => self.get(target).await.map(|_| true),
+        }
+    }
+
     pub(super) async fn get(&self, target: &str) -> Result<Value, Failure> {
         Ok(self.request(Method::GET, target, None).await??)
     }

@@ -241,7 +241,7 @@ pub(super) async fn import(
     options: ImportOptions,
 ) -> Result<(usize, usize), Failure> {
     let config = source.get("/config").await?;
-    let has_modes = matches!(source.request(Method::GET, "/mode", None).await, Ok(Ok(_)));
+    let has_modes = source.supports("/mode").await?;
     let subjects = read_subjects(source, has_modes).await?;
     let mut versions = read_versions(source, &subjects).await?;
     let mut mode = json!({"mode": "IMPORT"});
