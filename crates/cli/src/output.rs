@@ -66,7 +66,7 @@ pub(crate) fn print(
 }
 
 /// Escapes the characters that JSON permits in strings, but a terminal interprets.
-fn escaped(json: &str) -> String {
+pub(crate) fn escaped(json: &str) -> String {
     json.chars()
         .fold(String::with_capacity(json.len()), |mut text, character| {
             match character != '\n' && is_unsafe(character) {

@@ -93,3 +93,9 @@ def test_a_redrive_does_not_republish_an_invalid_record(cluster):
     cluster.command("topic", "config", "jobs", "--set", "schema.validation.value=content")
     assert "does not accept the copy" in cluster.run("queue", "redrive", "jobs", "--republish").stderr
     assert decoded(cluster, "jobs") == [1]
+
+
+def test_a_printed_schema_equals_the_registered_one(cluster):
+    schema = r'{"maximum":9999999999999999.99,"const":"\u0096"}'
+    cluster.rest("POST", "/subjects/a/versions", {"schemaType": "JSON", "schema": schema})
+    assert cluster.command("schema", "get", "a").strip() == schema

@@ -27,7 +27,7 @@ pub(crate) use self::no_codec::{Decoder, Encoder};
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{Format, columns, print, printable};
+use crate::output::{Format, columns, escaped, print, printable};
 
 /// Maximum number of concurrent requests.
 const CONCURRENCY: usize = 8;
@@ -243,8 +243,12 @@ async fn get(args: &GetArgs) -> Result<(), Failure> {
         .await?;
     print(output, &found, || {
         let schema = text(&found, "schema");
-        let shown = serde_json::from_str::<Value>(schema)
-            .map_or_else(|_| schema.to_owned(), |json| format!("{json:#}"));
+        let shown = match serde_json::from_str::<Value>(schema) {
+            // Parsing may round numbers.
+            Ok(json) if json.to_string().as_str() == schema => escaped(&format!("{json:#}")),
+            Ok(_) => escaped(&schema.replace(['\t', '\r'], " ")),
+            Err(_) => schema.to_owned(),
+        };
         shown
             .lines()
             .map(|line| format!("{}\n", printable(&line.replace('\t', " "))))
