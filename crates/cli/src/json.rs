@@ -11,8 +11,15 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use timberline_client::{BatchRecord, ProducerRecord};
 
-/// The schema ID and JSON of a key or value, or why it cannot be decoded.
-pub(crate) type Decoded = Result<(Value, String), String>;
+/// A decoded key or value, or why it cannot be decoded.
+pub(crate) type Decoded = Result<DecodedPart, String>;
+
+pub(crate) struct DecodedPart {
+    pub(crate) schema_id: Value,
+    pub(crate) json: String,
+    /// The name of a Protobuf message.
+    pub(crate) message: Option<String>,
+}
 
 /// A record header in JSON form.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -51,6 +58,8 @@ pub(crate) struct RecordJson {
     key_schema_id: Option<Value>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     key_error: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    key_message: Option<String>,
     #[serde(default, skip_serializing_if = "Field::is_missing")]
     value: Field,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -65,6 +74,8 @@ pub(crate) struct RecordJson {
     value_schema_id: Option<Value>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     value_error: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    value_message: Option<String>,
     #[serde(default)]
     headers: Vec<HeaderJson>,
 }
@@ -222,13 +233,27 @@ impl RecordJson {
         [key, value]: [Option<Decoded>; 2],
     ) -> serde_json::Result<RecordJson> {
         let fields = |decoded| match decoded {
-            Some(Ok((id, json))) => {
-                RawValue::from_string(json).map(|json| (Some(json), Some(id), None))
+            Some(Ok(DecodedPart {
+                schema_id,
+                json,
+                message,
+            })) => {
+                RawValue::from_string(json).map(|json| (Some(json), Some(schema_id), message, None))
             }
-            other => Ok((None, None, other.and_then(Result::err))),
+            other => Ok((None, None, None, other.and_then(Result::err))),
         };
-        (self.key_json, self.key_schema_id, self.key_error) = fields(key)?;
-        (self.value_json, self.value_schema_id, self.value_error) = fields(value)?;
+        (
+            self.key_json,
+            self.key_schema_id,
+            self.key_message,
+            self.key_error,
+        ) = fields(key)?;
+        (
+            self.value_json,
+            self.value_schema_id,
+            self.value_message,
+            self.value_error,
+        ) = fields(value)?;
         if self.key_json.is_some() {
             (self.key, self.key_base64) = Default::default();
         }
@@ -236,6 +261,11 @@ impl RecordJson {
             (self.value, self.value_base64) = Default::default();
         }
         Ok(self)
+    }
+
+    /// The Protobuf messages of the key and the value.
+    pub(crate) fn messages(&self) -> [Option<String>; 2] {
+        [self.key_message.clone(), self.value_message.clone()]
     }
 
     /// Whether the key and the value were decoded with a schema.

@@ -90,6 +90,11 @@ impl Schema {
         }
     }
 
+    /// Whether each payload names its message, as in Protobuf.
+    pub fn has_messages(&self) -> bool {
+        matches!(&self.parsed, Parsed::Protobuf(_))
+    }
+
     /// A Protobuf schema's file descriptor in base64.
     pub fn serialized(&self) -> Option<String> {
         match &self.parsed {

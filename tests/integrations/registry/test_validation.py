@@ -99,3 +99,14 @@ def test_a_printed_schema_equals_the_registered_one(cluster):
     schema = r'{"maximum":9999999999999999.99,"const":"\u0096"}'
     cluster.rest("POST", "/subjects/a/versions", {"schemaType": "JSON", "schema": schema})
     assert cluster.command("schema", "get", "a").strip() == schema
+
+
+def test_decoding_and_encoding_keep_the_protobuf_message(cluster):
+    schema = 'syntax = "proto3"; package p; message Created { int32 id = 1; } message Cancelled { int32 id = 1; }'
+    cluster.rest("POST", "/subjects/t-value/versions", {"schemaType": "PROTOBUF", "schema": schema})
+    cluster.create_topic("t", 1, {})
+    cancelled = framed(1, b"\2\2\x08\1")
+    send(producer(cluster), "t", cancelled)
+    exported = cluster.command("consume", "t", "-e", "--decode", "-o", "jsonl")
+    cluster.run("produce", "t", "--format", "json", "--encode", stdin=exported).check_returncode()
+    assert cluster.command("consume", "t", "-e", "--raw").encode() == 2 * cancelled

@@ -101,7 +101,7 @@ impl<'a> Printer<'a> {
             .zip(decoded)
         {
             match decoded {
-                Some(Ok((_, json))) => *data = Some(json.into()),
+                Some(Ok(part)) => *data = Some(part.json.into()),
                 Some(Err(reason)) => {
                     let _ = writeln!(
                         io::stderr(),

@@ -352,7 +352,7 @@ impl Feeder<'_> {
                     template.record(Some(line.slice(..at)), value)
                 }
             };
-            self.send_line(record, lines.number(), lines.number())?;
+            self.send_line(record, &[None, None], lines.number(), lines.number())?;
         }
         if lines.may_use_cr_endings() {
             let _ = writeln!(
@@ -375,6 +375,7 @@ impl Feeder<'_> {
             }
             records.push(line, lines.number());
             while let Some(found) = records.next()? {
+                let messages = found.json.messages();
                 let record = self.record(found.json, template, found.line)?;
                 let is_seconds = (record.timestamp_ms).is_some_and(|at| SECONDS.contains(&at));
                 if is_seconds && !std::mem::replace(&mut has_warned, true) {
@@ -384,7 +385,7 @@ impl Feeder<'_> {
                         found.line
                     );
                 }
-                self.send_line(record, found.line, found.done)?;
+                self.send_line(record, &messages, found.line, found.done)?;
             }
         }
         records.finish()
@@ -442,12 +443,13 @@ impl Feeder<'_> {
     fn send_line(
         &mut self,
         mut record: ProducerRecord,
+        messages: &[Option<String>; 2],
         number: u64,
         done: u64,
     ) -> Result<(), Failure> {
         if let Some(encoder) = &self.encoder {
             encoder
-                .encode(&mut record)
+                .encode(&mut record, messages)
                 .map_err(|reason| bad_line(number, number, &reason))?;
         }
         if self.lacks_required_key(&record) {

@@ -11,7 +11,7 @@ use timberline_schema::{Envelope, Format, Part, Reference, References, Schema, S
 use super::api::{Api, text, version_path};
 use super::encoding::EncodingArgs;
 use crate::failure::Failure;
-use crate::json::Decoded;
+use crate::json::{Decoded, DecodedPart};
 
 /// The cache of schemas is emptied at this size.
 const CACHE_BYTES_MAX: usize = 64 << 20;
@@ -115,11 +115,15 @@ impl Decoder {
             self.schemas.insert(id, (schema, Instant::now()));
         }
         let schema = self.schemas[&id].0.as_ref().map_err(String::clone);
-        let json =
-            schema.and_then(|schema| schema.decode(envelope).map_err(|error| error.to_string()));
-        Ok(json
-            .map(|json| (shown, json))
-            .map_err(|cause| format!("schema {id}: {cause}")))
+        let decoded = schema.and_then(|schema| {
+            let name = schema.has_messages().then(|| schema.record_name(envelope));
+            Ok(DecodedPart {
+                schema_id: shown,
+                json: schema.decode(envelope).map_err(|error| error.to_string())?,
+                message: name.and_then(Result::ok),
+            })
+        });
+        Ok(decoded.map_err(|cause| format!("schema {id}: {cause}")))
     }
 }
 
@@ -164,8 +168,12 @@ impl Encoder {
         Ok(Encoder(parts))
     }
 
-    /// Replaces the record's JSON. Nulls stay null.
-    pub(crate) fn encode(&self, record: &mut ProducerRecord) -> Result<(), String> {
+    /// Replaces the record's JSON. Nulls stay null. `messages` apply unless a flag names one.
+    pub(crate) fn encode(
+        &self,
+        record: &mut ProducerRecord,
+        messages: &[Option<String>; 2],
+    ) -> Result<(), String> {
         for PartSchema {
             part,
             id,
@@ -180,7 +188,10 @@ impl Encoder {
             } else {
                 &mut record.value
             } {
-                let encoded = schema.encode(*id, message.as_deref(), data);
+                let own = messages[usize::from(*part == Part::Value)]
+                    .as_deref()
+                    .filter(|_| schema.has_messages());
+                let encoded = schema.encode(*id, message.as_deref().or(own), data);
                 *data = encoded
                     .map_err(|error| {
                         format!("the {} does not match schema {id}: {error}", part.name())

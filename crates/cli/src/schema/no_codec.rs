@@ -32,7 +32,11 @@ impl Encoder {
         Err(Failure::usage(ABSENT))
     }
 
-    pub(crate) fn encode(&self, _: &mut ProducerRecord) -> Result<(), String> {
+    pub(crate) fn encode(
+        &self,
+        _: &mut ProducerRecord,
+        _: &[Option<String>; 2],
+    ) -> Result<(), String> {
         match *self {}
     }
 }
