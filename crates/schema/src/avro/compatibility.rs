@@ -143,11 +143,20 @@ impl Comparison<'_> {
             .iter()
             .map(|field| (&field.name, &field.of))
             .collect();
+        let mut unclaimed = written.clone();
+        for field in reader {
+            unclaimed.remove(&field.name);
+        }
         let mut problems = Vec::new();
         for field in reader {
             self.budget.spend(field.aliases.len())?;
-            let mut names = std::iter::once(&field.name).chain(&field.aliases);
-            let found = match names.find_map(|name| written.get(name)) {
+            let by_alias = || {
+                field
+                    .aliases
+                    .iter()
+                    .find_map(|alias| unclaimed.remove(alias))
+            };
+            let found = match written.get(&field.name).copied().or_else(by_alias) {
                 Some(of) => self.types(&field.of, of, depth)?,
                 None if self.reader.has_valid_default(field, &mut self.budget)? => continue,
                 None => vec![Error::of(

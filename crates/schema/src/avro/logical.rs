@@ -2,14 +2,15 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use num_bigint::BigInt;
 use serde_json::{Map, Value};
 
 const SECOND_NS: u128 = 1_000_000_000;
 const DAY_NS: u128 = 86_400 * SECOND_NS;
 /// The start of the year 10000.
 const END_NS: u128 = 253_402_300_800 * SECOND_NS;
-/// The digits that fit into 128 bits.
-const PRECISION_MAX: u64 = 38;
+/// Bounds the time of a conversion.
+const PRECISION_MAX: u64 = 1000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Logical {
@@ -34,8 +35,12 @@ impl Logical {
             ("long", Some("timestamp-micros")) => 1_000,
             ("long", Some("timestamp-nanos")) => 1,
             ("bytes" | "fixed", Some("decimal")) => {
-                return match (number("precision"), number("scale").unwrap_or(0)) {
-                    (Some(precision @ 1..=PRECISION_MAX), scale) if scale <= precision => {
+                let scale = attributes.get("scale").map_or(Some(0), Value::as_u64);
+                return match (
+                    number("precision").map(|digits| digits.min(PRECISION_MAX)),
+                    scale,
+                ) {
+                    (Some(precision @ 1..), Some(scale)) if scale <= precision => {
                         Logical::Decimal {
                             precision: precision as u32,
                             scale: scale as usize,
@@ -81,25 +86,15 @@ impl Logical {
     }
 }
 
-/// Drops the leading bytes of a two's complement number that only repeat its sign.
-fn shortest(mut bytes: &[u8]) -> &[u8] {
-    while let [0, 0..0x80, ..] | [0xff, 0x80..=0xff, ..] = bytes {
-        bytes = &bytes[1..];
-    }
-    bytes
-}
-
 pub(super) fn show_decimal(bytes: &[u8], scale: usize) -> Option<String> {
-    let bytes = Some(shortest(bytes)).filter(|bytes| bytes.len() <= size_of::<i128>())?;
-    let is_negative = bytes.first().is_some_and(|first| *first >= 0x80);
-    let number = (bytes.iter()).fold(-i128::from(is_negative), |number, byte| {
-        number << 8 | i128::from(*byte)
-    });
-    let mut text = format!("{:01$}", number.unsigned_abs(), scale + 1);
+    // A digit has fewer than four bits.
+    let number = Some(BigInt::from_signed_bytes_be(bytes))
+        .filter(|number| number.bits() <= 4 * PRECISION_MAX)?;
+    let mut text = format!("{:01$}", number.magnitude(), scale + 1);
     if scale > 0 {
         text.insert(text.len() - scale, '.');
     }
-    Some(if is_negative {
+    Some(if number < BigInt::ZERO {
         format!("-{text}")
     } else {
         text
@@ -110,9 +105,18 @@ pub(super) fn show_decimal(bytes: &[u8], scale: usize) -> Option<String> {
 pub(super) fn parse_decimal(text: &str, precision: u32, scale: usize) -> Option<Vec<u8>> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let fraction = fraction.trim_end_matches('0');
-    let number: i128 = format!("{whole}{fraction:0<scale$}").parse().ok()?;
+    let unscaled = format!("{whole}{fraction:0<scale$}");
+    let digits = unscaled
+        .strip_prefix(['+', '-'])
+        .unwrap_or(&unscaled)
+        .trim_start_matches('0');
     let fits = whole.ends_with(|last: char| last.is_ascii_digit())
         && fraction.len() <= scale
-        && number.unsigned_abs() < 10_u128.pow(precision);
-    fits.then(|| shortest(&number.to_be_bytes()).to_vec())
+        && digits.len() <= precision as usize
+        && digits.bytes().all(|digit| digit.is_ascii_digit());
+    Some(
+        fits.then(|| unscaled.parse::<BigInt>())?
+            .ok()?
+            .to_signed_bytes_be(),
+    )
 }

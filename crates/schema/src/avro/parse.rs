@@ -38,10 +38,16 @@ struct Parser {
 impl Avro {
     pub(crate) fn parse(text: &str, dependencies: &[Dependency<'_>]) -> Result<Avro> {
         let mut parser = Parser::default();
+        let mut referenced = Vec::new();
         for dependency in dependencies {
-            parser
+            let (root, _) = parser
                 .document(dependency.text)
                 .map_err(|error| error.at(dependency.name))?;
+            if let Type::Named(index) = root {
+                referenced.push((parser.named[index].name.clone(), index));
+            }
+            // A copy that one dependency embeds does not replace another dependency.
+            parser.indexes.extend(referenced.iter().cloned());
         }
         let (root, text) = parser.document(text)?;
         Ok(Avro {

@@ -145,11 +145,11 @@ fn types(value: &Value) -> Option<Types> {
     })
 }
 
-fn values(schema: &Value) -> Result<Option<BTreeMap<String, Value>>> {
+fn values(schema: &Value, draft: u16) -> Result<Option<BTreeMap<String, Value>>> {
     let entry = |value: &Value| (canonical(value), value.clone());
     let listed = keyword(schema, "enum", "an array", Value::as_array)?
         .map(|all| BTreeMap::from_iter(all.iter().map(entry)));
-    let Some(only) = schema.get("const").map(entry) else {
+    let Some(only) = schema.get("const").filter(|_| draft >= 6).map(entry) else {
         return Ok(listed);
     };
     Ok(Some(BTreeMap::from_iter(
@@ -251,7 +251,7 @@ impl<'a> Compiler<'a> {
         }
         node.types =
             keyword(schema, "type", "one or several of the JSON types", types)?.unwrap_or_default();
-        node.values = values(schema)?;
+        node.values = values(schema, scope.draft)?;
         node.bounds = bounds(schema)?;
         node.multiple_of = keyword(schema, "multipleOf", "a positive number", |unit| {
             unit.as_number().filter(|unit| float(unit) > 0.0).cloned()
@@ -263,7 +263,7 @@ impl<'a> Compiler<'a> {
         node.any_of = self.children(schema, "anyOf")?;
         node.one_of = self.children(schema, "oneOf")?;
         node.not = self.child(schema, "not")?;
-        if let Some(condition) = self.child(schema, "if")? {
+        if let Some(condition) = self.child(schema, "if")?.filter(|_| scope.draft >= 7) {
             node.condition = Some([
                 condition,
                 self.child(schema, "then")?.unwrap_or(ANY),
@@ -303,18 +303,23 @@ impl<'a> Compiler<'a> {
         } else {
             ("prefixItems", "items")
         };
-        if first == "items" || self.resolver.scope_of(schema)?.is_modern {
+        let scope = self.resolver.scope_of(schema)?;
+        if first == "items" || scope.is_modern && scope.draft >= 2020 {
             node.first_items = self.children(schema, first)?;
         }
         node.other_items = self.remaining(schema, others, "unevaluatedItems")?;
         node.item_count = count(schema, ["minItems", "maxItems"], 0)?;
         node.has_unique_items =
             keyword(schema, "uniqueItems", "a boolean", Value::as_bool)?.unwrap_or(false);
-        node.contains = self.child(schema, "contains")?.zip(Some(count(
-            schema,
-            ["minContains", "maxContains"],
-            1,
-        )?));
+        let counted = if scope.draft >= 2019 {
+            schema
+        } else {
+            &Value::Null
+        };
+        let matches = count(counted, ["minContains", "maxContains"], 1)?;
+        node.contains = self
+            .child(schema, "contains")?
+            .zip((scope.draft >= 6).then_some(matches));
         Ok(())
     }
 
@@ -328,11 +333,18 @@ impl<'a> Compiler<'a> {
         }
         node.other_properties =
             self.remaining(schema, "additionalProperties", "unevaluatedProperties")?;
-        node.property_names = self.child(schema, "propertyNames")?.unwrap_or(ANY);
+        let draft = self.resolver.scope_of(schema)?.draft;
+        node.property_names = self
+            .child(schema, "propertyNames")?
+            .filter(|_| draft >= 6)
+            .unwrap_or(ANY);
         node.property_count = count(schema, ["minProperties", "maxProperties"], 0)?;
         node.required =
             keyword(schema, "required", "an array of strings", names)?.unwrap_or_default();
-        for name in ["dependencies", "dependentRequired", "dependentSchemas"] {
+        let newer = ["dependentRequired", "dependentSchemas"]
+            .into_iter()
+            .filter(|_| draft >= 2019);
+        for name in ["dependencies"].into_iter().chain(newer) {
             for (property, dependent) in entries(schema, name)? {
                 let id = match names(dependent) {
                     Some(required) => self.push(Node {

@@ -21,6 +21,8 @@ pub(super) struct Scope<'a> {
     resource: &'a Value,
     /// From draft 2019-09, the keywords beside `$ref` apply too.
     pub(super) is_modern: bool,
+    /// The draft's number or year. Keywords of later drafts have no effect.
+    pub(super) draft: u16,
     /// `$id`, or `id` in draft 4.
     id_keyword: &'static str,
 }
@@ -50,6 +52,15 @@ impl<'a> Resolver<'a> {
             base: Rc::new(join(&default, name).unwrap_or(default)),
             resource: document,
             is_modern: draft.is_empty() || draft.contains("/draft/20"),
+            draft: [
+                ("draft-04", 4),
+                ("draft-06", 6),
+                ("draft-07", 7),
+                ("2019-09", 2019),
+            ]
+            .into_iter()
+            .find_map(|(name, number)| draft.contains(name).then_some(number))
+            .unwrap_or(2020),
             id_keyword: if draft.contains("draft-04") {
                 "id"
             } else {
@@ -81,7 +92,15 @@ impl<'a> Resolver<'a> {
             && let Some(base) = join(&scope.base, address)
         {
             (scope.base, scope.resource) = (Rc::new(base), value);
-            self.resources.insert(Rc::clone(&scope.base), value);
+            // An embedded copy does not replace a whole document.
+            let is_document = |known: &&Value| {
+                self.named
+                    .iter()
+                    .any(|(_, document)| std::ptr::eq(*document, *known))
+            };
+            if depth == 0 || !self.resources.get(&scope.base).is_some_and(is_document) {
+                self.resources.insert(Rc::clone(&scope.base), value);
+            }
         }
         let anchors = [
             Some(fragment),

@@ -114,3 +114,44 @@ fn a_default_cannot_use_the_forms_of_json_input() {
         assert_eq!(directions(Avro, record(json!([])), new), (false, true));
     }
 }
+
+#[test]
+fn a_wide_decimal_is_a_number_and_an_invalid_scale_is_ignored() {
+    let decimal = |scale| {
+        parse(
+            Avro,
+            json!({"type": "bytes", "logicalType": "decimal", "precision": 64, "scale": scale}),
+        )
+    };
+    let (wide, large) = (decimal(json!(2)), format!("\"-{}.50\"", "9".repeat(62)));
+    assert_eq!(
+        wide.encode(1, None, br#""19.99""#).unwrap()[5..],
+        1999_i16.to_be_bytes()
+    );
+    assert_eq!(round_trip(&wide, &large), large);
+    assert_eq!(
+        decimal(json!("2")).decode(&crate::envelope(b"a")).unwrap(),
+        r#""a""#
+    );
+}
+
+#[test]
+fn a_written_field_serves_only_one_field_of_the_reader() {
+    let record = |fields| json!({"type": "record", "name": "R", "fields": fields});
+    let (old, new) = (
+        json!({"name": "a", "type": "int"}),
+        json!({"name": "b", "type": "int", "aliases": ["a"]}),
+    );
+    assert!(!directions(Avro, record(json!([old])), record(json!([new, old]))).0);
+}
+
+#[test]
+fn a_referenced_type_has_precedence_over_an_embedded_copy() {
+    let dependencies = [
+        ("E", r#"{"type":"enum","name":"E","symbols":["NEW"]}"#),
+        ("W", r#"[{"type":"enum","name":"E","symbols":["OLD"]}]"#),
+    ]
+    .map(|(name, text)| timberline_schema::Dependency { name, text });
+    let schema = timberline_schema::Schema::parse(Avro, r#""E""#, &dependencies).unwrap();
+    assert_eq!(schema.decode(&crate::envelope(&[0])).unwrap(), r#""NEW""#);
+}

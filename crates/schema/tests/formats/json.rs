@@ -224,3 +224,19 @@ fn without_a_draft_the_newer_keywords_count() {
     let bounded = json!({"$ref": "#/$defs/a", "maximum": 1, "$defs": {"a": {}}});
     assert!(parse(Json, bounded).validate(&envelope(b"2")).is_err());
 }
+
+#[test]
+fn keywords_of_later_drafts_have_no_effect() {
+    for (draft, keyword, value) in [
+        ("draft-04", "const", json!(1)),
+        ("draft-07", "dependentRequired", json!({"a": ["b"]})),
+        ("draft/2019-09", "prefixItems", json!([false])),
+    ] {
+        let of = |draft| json!({"$schema": format!("https://json-schema.org/{draft}/schema"), keyword: value});
+        assert_eq!(
+            directions(Json, of(draft), of("draft/2020-12")),
+            (false, true),
+            "{draft}"
+        );
+    }
+}
