@@ -109,7 +109,7 @@ pub struct Summary {
     pub stored_bytes: usize,
     /// Records that could not be applied in full, and that no later record has replaced.
     pub unsupported_records: usize,
-    /// The offset and problem of the first of them.
+    /// The offset and problem of the first of them, or else a schema that has lost a reference.
     pub first_unsupported: Option<String>,
 }
 
@@ -286,6 +286,24 @@ impl State {
         self.entry_bytes + ENTRY_BYTES * (self.configs.len() + self.modes.len())
     }
 
+    /// Only another writer of the topic can remove a version that a live one references.
+    fn first_lost_reference(&self) -> Option<String> {
+        let is_used = |stored: &Stored| {
+            stored
+                .uses
+                .iter()
+                .any(|(subject, number)| self.is_live(subject, *number))
+        };
+        let (_, _, id) = self.referenced.iter().find(|(subject, number, id)| {
+            *number > 0
+                && self.version(subject, *number).is_none()
+                && self.schemas.get(id).is_some_and(is_used)
+        })?;
+        Some(format!(
+            "schema {id}: a version that it references is missing"
+        ))
+    }
+
     /// Examines every subject.
     pub fn summary(&self) -> Summary {
         let is_live = |versions: &&BTreeMap<i32, Version>| {
@@ -300,7 +318,8 @@ impl State {
                 .unsupported
                 .values()
                 .min()
-                .map(|(offset, problem)| format!("offset {offset}: {problem}")),
+                .map(|(offset, problem)| format!("offset {offset}: {problem}"))
+                .or_else(|| self.first_lost_reference()),
         }
     }
 

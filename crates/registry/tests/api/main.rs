@@ -534,3 +534,28 @@ fn an_earlier_version_is_compared_with_the_latest() {
     let result = registry.send("POST /compatibility/subjects/a/versions", int);
     assert_eq!(result, Ok(json!({"is_compatible": false})));
 }
+
+#[test]
+fn a_lost_reference_is_reported() {
+    let mut registry = Registry::default();
+    registry
+        .register(
+            "f",
+            json!({"schema": r#"{"type":"fixed","name":"F","size":1}"#}),
+        )
+        .unwrap();
+    let references = json!([{"name": "F", "subject": "f", "version": 1}]);
+    registry
+        .register("a", json!({"schema": r#"["F"]"#, "references": references}))
+        .unwrap();
+    assert_eq!(registry.state.summary().first_unsupported, None);
+    registry.append_lines(r#"{"keytype":"SCHEMA","subject":"f","version":1,"magic":1}"#);
+    assert!(
+        registry
+            .state
+            .summary()
+            .first_unsupported
+            .unwrap()
+            .starts_with("schema 2")
+    );
+}
