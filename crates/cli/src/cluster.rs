@@ -81,7 +81,11 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<(), Failure> {
 async fn info(args: InfoArgs) -> Result<(), Failure> {
     let client = args.client.connect().await?;
     let status = client.admin().cluster_info().await?;
-    print(args.output, &info_value(&status), || table(&status))?;
+    let (kafka, mut value) = (client.kafka_addresses().await?, info_value(&status));
+    for (at, broker) in status.cluster.brokers.iter().enumerate() {
+        value["brokers"][at]["kafka"] = json!(kafka.get(&broker.broker_id));
+    }
+    print(args.output, &value, || table(&status, &kafka))?;
     let read_only: Vec<_> = status
         .brokers
         .iter()
@@ -100,7 +104,7 @@ async fn info(args: InfoArgs) -> Result<(), Failure> {
 
 pub(crate) async fn brokers(common: &AdminArgs) -> Result<(), Failure> {
     let client = common.client.connect().await?;
-    let cluster = client.cluster().await?;
+    let (cluster, kafka) = (client.cluster().await?, client.kafka_addresses().await?);
     // Without a controller, the current leaders cannot be verified, but offline brokers are still
     // known.
     let topics = match cluster.controller_id {
@@ -119,6 +123,7 @@ pub(crate) async fn brokers(common: &AdminArgs) -> Result<(), Failure> {
             "live": broker.live,
             "leads": leads(broker.broker_id),
             "replicas": broker.replicas,
+            "kafka": kafka.get(&broker.broker_id),
             "grpc": broker.address,
             "http": broker.http_address,
             "version": broker.version,
@@ -135,10 +140,14 @@ pub(crate) async fn brokers(common: &AdminArgs) -> Result<(), Failure> {
                 broker.replicas.to_string(),
                 broker.address.clone(),
                 broker.version.clone(),
+                kafka
+                    .get(&broker.broker_id)
+                    .map_or("-", String::as_str)
+                    .to_owned(),
             ]
         };
         let headers = [
-            "BROKER", "RACK", "STATE", "LIVE", "LEADS", "REPLICAS", "GRPC", "VERSION",
+            "BROKER", "RACK", "STATE", "LIVE", "LEADS", "REPLICAS", "GRPC", "VERSION", "KAFKA",
         ];
         columns(
             &headers,
@@ -260,7 +269,7 @@ fn protocol(status: &ClusterStatus) -> String {
     }
 }
 
-fn table(status: &ClusterStatus) -> String {
+fn table(status: &ClusterStatus, kafka: &BTreeMap<i32, String>) -> String {
     let controller = status.cluster.controller_id;
     let head = key_values(&[
         ("cluster", status.cluster.cluster_id.clone()),
@@ -303,6 +312,10 @@ fn table(status: &ClusterStatus) -> String {
                     humantime::format_duration(seconds).to_string()
                 }),
                 broker.version.clone(),
+                kafka
+                    .get(&broker.broker_id)
+                    .map_or("-", String::as_str)
+                    .to_owned(),
             ]
         })
         .collect();
@@ -315,6 +328,7 @@ fn table(status: &ClusterStatus) -> String {
         "DISK FREE",
         "UP",
         "VERSION",
+        "KAFKA",
     ];
     format!("{head}\n{}", columns(&headers, &["LOG"], rows))
 }

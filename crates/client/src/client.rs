@@ -152,6 +152,22 @@ impl Client {
     /// # Errors
     /// [`Error::Transport`] and [`Error::Timeout`] after retries.
     pub async fn cluster(&self) -> Result<ClusterInfo> {
+        Ok(self.fetch_cluster().await?.into())
+    }
+
+    /// Fetches the advertised HOST:PORT of each broker that has a Kafka listener, by broker ID.
+    ///
+    /// # Errors
+    /// As [`Client::cluster`].
+    pub async fn kafka_addresses(&self) -> Result<std::collections::BTreeMap<i32, String>> {
+        let brokers = self.fetch_cluster().await?.brokers.into_iter();
+        let listening = brokers.filter(|broker| !broker.kafka_address.is_empty());
+        Ok(listening
+            .map(|broker| (broker.broker_id, broker.kafka_address))
+            .collect())
+    }
+
+    async fn fetch_cluster(&self) -> Result<v1::ClusterInfo> {
         let request = v1::GetMetadataRequest {
             no_topics: true,
             ..Default::default()
@@ -162,7 +178,7 @@ impl Client {
                 async move { connection.metadata().get_metadata(request).await }
             })
             .await?;
-        let cluster = response.cluster.clone().unwrap_or_default().into();
+        let cluster = response.cluster.clone().unwrap_or_default();
         self.inner.cache.update(response);
         Ok(cluster)
     }

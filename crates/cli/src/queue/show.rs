@@ -154,6 +154,7 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
                     show_number(lag(queue)),
                     show_age(oldest(queue)),
                     sum(queue, |at| at.dead_lettered).to_string(),
+                    show_number(queue.awaiting_redrive),
                 ]
             };
             let headers = [
@@ -163,6 +164,7 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
                 "LAG",
                 "OLDEST",
                 "DEAD-LETTERED",
+                "TO REDRIVE",
             ];
             columns(&headers, &headers[2..], queues.iter().map(row).collect())
         },

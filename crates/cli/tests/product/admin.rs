@@ -265,6 +265,7 @@ fn cluster_commands() {
             "grpc",
             "http",
             "id",
+            "kafka",
             "live",
             "log_size_bytes",
             "rack",
