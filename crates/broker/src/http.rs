@@ -11,8 +11,8 @@ use axum::routing::get;
 use tokio::task::JoinHandle;
 
 use timberline_node::{
-    Caller, DISK_IS_FULL, Listener, Liveness, MetricsPage, Origin, Phase, Session, newest_log,
-    shown_config,
+    Caller, DISK_IS_FULL, Listener, Liveness, MetricsPage, Operation, Origin, Phase, Resource,
+    Session, newest_log, shown_config,
 };
 
 use crate::config::{AccessMode, AccessSection};
@@ -110,11 +110,11 @@ async fn authenticate(
                 "/" => Ok(()),
                 path if path.starts_with("/console") => Ok(()),
                 path if path.starts_with(METRICS) => session.allow_metrics(),
-                _ => session.overview().map(drop),
+                _ => session.allow(Operation::Describe, Resource::Cluster),
             };
         }
         if let Err(error) = allowed {
-            return console::error_response(&error);
+            return console::refusal(&error, console::wants_page(headers));
         }
         request.extensions_mut().insert(session);
     } else if !is_open && access.mode == AccessMode::Enforce {

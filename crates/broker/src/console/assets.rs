@@ -31,7 +31,7 @@ const FILES: &[(&str, &str, &str)] = files! {
     "topic.js": SCRIPT,
     "records.js": SCRIPT,
     "record.js": SCRIPT,
-    "search.js": SCRIPT,
+    "pager.js": SCRIPT,
     "produce.js": SCRIPT,
     "explain.js": SCRIPT,
     "groups.js": SCRIPT,
@@ -40,6 +40,14 @@ const FILES: &[(&str, &str, &str)] = files! {
     "transactions.js": SCRIPT,
     "schemas.js": SCRIPT,
     "diff.js": SCRIPT,
+    "access.js": SCRIPT,
+    "actions.js": SCRIPT,
+    "backup.js": SCRIPT,
+    "dialog.js": SCRIPT,
+    "fields.js": SCRIPT,
+    "jobs.js": SCRIPT,
+    "parts.js": SCRIPT,
+    "table.js": SCRIPT,
 };
 
 /// Responds with the named file or 304 Not Modified. `None` if there is no such file.

@@ -44,6 +44,8 @@ pub(super) struct Card {
     controller: bool,
     grpc: String,
     http: String,
+    /// The advertised addresses of the Kafka listeners.
+    kafka: Vec<String>,
     version: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     writable: Option<bool>,
@@ -91,6 +93,12 @@ impl Card {
             controller: cluster.leadership().controller() == Some(id),
             grpc: address(cluster.addresses().0, &broker.grpc),
             http: address(cluster.addresses().1, &broker.http),
+            kafka: [&broker.kafka.main, &broker.kafka.external]
+                .into_iter()
+                .chain(broker.kafka.named.values())
+                .filter(|address| !address.is_empty())
+                .cloned()
+                .collect(),
             version: address(env!("CARGO_PKG_VERSION"), &broker.version),
             writable: status.map(|entry| entry.writable),
             started_at_ms: sampled.map(|entry| entry.started_at_ms),

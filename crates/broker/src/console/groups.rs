@@ -11,8 +11,10 @@ use timberline_proto::v1::{
 use uuid::Uuid;
 
 use super::Console;
-use super::history::{GroupChange, SAMPLE_MS, Series, lag_of, state_name};
-use timberline_node::Overview;
+use super::history::{
+    GROUPS_MAX, GroupChange, GroupHistory, History, SAMPLE_MS, Series, lag_of, state_name,
+};
+use timberline_node::{Operation, Overview, Resource};
 use timberline_state::metadata::table::topic_id;
 
 /// Maximum number of groups listed.
@@ -48,10 +50,44 @@ struct Row {
     lag_ms_chart: Series<i64>,
 }
 
+/// The sampled groups that the visitor may see.
+pub(super) fn shown_groups<'a>(
+    cluster: &Overview,
+    history: &'a History,
+) -> impl Iterator<Item = (&'a String, &'a GroupHistory)> {
+    history
+        .groups
+        .iter()
+        .filter(|(id, _)| cluster.shows(Resource::Group(id)))
+}
+
+/// Whether a group's samples include topics that the visitor may not see.
+fn has_hidden_topics(cluster: &Overview, group: &GroupHistory) -> bool {
+    let topics = group.last.partitions.iter().map(|entry| &entry.topic);
+    BTreeSet::from_iter(topics)
+        .into_iter()
+        .any(|topic| !cluster.shows(Resource::Topic(topic)))
+}
+
 pub(super) fn list(console: &Console, cluster: &Overview, filter: &str) -> List {
     let history = console.history.lock();
-    let found = || history.groups.iter().filter(|(id, _)| id.contains(filter));
+    let found = || shown_groups(cluster, &history).filter(|(id, _)| id.contains(filter));
     let rows = found().take(LISTED_MAX).map(|(id, group)| {
+        let mut filtered;
+        let group = if has_hidden_topics(cluster, group) {
+            filtered = GroupHistory {
+                last: group.last.clone(),
+                ..GroupHistory::default()
+            };
+            filtered
+                .last
+                .partitions
+                .retain(|entry| cluster.shows(Resource::Topic(&entry.topic)));
+            filtered.last.has_hidden_topics = true;
+            &filtered
+        } else {
+            group
+        };
         let last = &group.last;
         let (lag, lag_ms) = lag_of(last);
         let topics: BTreeSet<&str> = last
@@ -77,6 +113,11 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str) -> List 
         }
     });
     let mut errors = history.group_errors.clone();
+    if history.groups_count > GROUPS_MAX {
+        errors.push(format!(
+            "only the cluster's first {GROUPS_MAX} groups are listed; open others by their ID"
+        ));
+    }
     if !history.has_sampled_groups {
         errors.push("the groups have not been sampled yet".to_owned());
     }
@@ -85,7 +126,10 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str) -> List 
         sample_ms: SAMPLE_MS,
         groups: rows.collect(),
         found: found().count(),
-        count: history.groups_count.max(history.groups.len()),
+        count: match cluster.shows(Resource::Cluster) {
+            true => history.groups_count.max(history.groups.len()),
+            false => shown_groups(cluster, &history).count(),
+        },
         errors,
     }
 }
@@ -109,6 +153,7 @@ pub(super) struct GroupPage {
     /// The group's recent changes, newest first.
     changes: Vec<GroupChange>,
     explanation: Value,
+    may_reset: bool,
 }
 
 #[derive(Serialize)]
@@ -169,7 +214,9 @@ fn assigned(cluster: &Overview, all: &[TopicPartitions]) -> Vec<Assigned> {
     let table = cluster.table();
     let name = |bytes: &[u8]| {
         let id: Uuid = topic_id(bytes).unwrap_or_default();
-        let known = table.topic(id);
+        let known = table
+            .topic(id)
+            .filter(|topic| cluster.shows(Resource::Topic(&topic.name)));
         known.map_or_else(|| id.to_string(), |topic| topic.name.clone())
     };
     let all = all.iter().map(|entry| Assigned {
@@ -253,8 +300,12 @@ pub(super) async fn details(
         partitions.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
     }
     let history = console.history.lock();
-    let group_history = history.groups.get(id);
+    let group_history = history
+        .groups
+        .get(id)
+        .filter(|sampled| !has_hidden_topics(cluster, sampled));
     Ok(GroupPage {
+        may_reset: cluster.may(Operation::Read, Resource::Group(id)),
         explanation,
         me: cluster.me(),
         sample_ms: SAMPLE_MS,

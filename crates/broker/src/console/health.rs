@@ -23,7 +23,7 @@ struct Warning {
 
 #[derive(Serialize)]
 pub(super) struct TaskRow {
-    name: String,
+    pub(super) name: String,
     state: &'static str,
     cause: String,
     failing_s: i64,

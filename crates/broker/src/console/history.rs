@@ -162,6 +162,17 @@ pub(super) fn lag_of(group: &DescribeGroupResponse) -> (Option<i64>, Option<i64>
 impl GroupHistory {
     pub(super) fn add(&mut self, described: DescribeGroupResponse) {
         let first = self.at_ms == 0;
+        // Earlier samples would reveal the lag in a topic whose ACLs are no longer checked.
+        let topics =
+            std::collections::BTreeSet::from_iter(described.partitions.iter().map(|at| &at.topic));
+        if self
+            .last
+            .partitions
+            .iter()
+            .any(|at| !topics.contains(&at.topic))
+        {
+            (self.lag, self.lag_ms) = Default::default();
+        }
         self.at_ms = now_ms();
         if let (Some(lag), Some(ms)) = lag_of(&described) {
             self.lag.push(lag);

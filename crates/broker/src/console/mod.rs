@@ -3,7 +3,8 @@
 //! - This module holds shared state and routing. `request` parses and checks requests, `response`
 //!   builds responses, and `assets` serves static files.
 //! - `view` selects a page's data from `racks`, `timeline`, `topics`, `groups`, `queues`,
-//!   `brokers` or `transactions`. `health` adds the health reports.
+//!   `brokers`, `transactions`, `backup` or `access`. `health` adds the health reports.
+//! - `actions` previews and makes changes.
 //! - `records` browses and produces records. `stream` sends server-sent events. `watch` collects
 //!   samples into `history`.
 //!
@@ -13,11 +14,16 @@
 //!
 //! The console stores no cluster state. Programs should use the gRPC API instead.
 
+mod access;
+mod actions;
 mod assets;
+mod backup;
 mod brokers;
 mod groups;
 mod health;
 mod history;
+mod jobs;
+mod positions;
 mod queues;
 mod racks;
 mod records;
@@ -44,13 +50,13 @@ use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
 use tokio::sync::Semaphore;
 
-use timberline_node::{Caller, Lifecycle, Node, Overview, Session};
+use timberline_node::{Caller, Lifecycle, Node, Overview, Resource, Session};
 
 use history::History;
 pub(crate) use request::check_host;
 use request::{Query, WritePermit};
-pub(crate) use response::error_response;
-use response::json;
+use response::{encoded, error_response, json};
+pub(crate) use response::{refusal, wants_page};
 use timeline::Timeline;
 use view::{PageCache, View};
 use watch::Watchers;
@@ -115,9 +121,10 @@ async fn to_console(State(console): State<Arc<Console>>) -> Response {
 }
 
 async fn handle(State(console): State<Arc<Console>>, request: Request) -> Response {
+    let as_page = wants_page(request.headers());
     let mut response = match serve(&console, request).await {
         Ok(response) => response,
-        Err(error) => error_response(&error),
+        Err(error) => refusal(&error, as_page),
     };
     response::add_security_headers(response.headers_mut());
     response
@@ -150,6 +157,7 @@ async fn serve(console: &Arc<Console>, request: Request) -> Result<Response, Api
         }
         (&Method::GET, ["api", "live", page @ ..]) => {
             let view = View::parse(page, &query)?;
+            view.authorize(&cluster)?;
             stream::open(console, visitor, view, settings.streams_max)
         }
         (&Method::GET, ["api", "topics", name, "records"]) => {
@@ -162,8 +170,17 @@ async fn serve(console: &Arc<Console>, request: Request) -> Result<Response, Api
             );
             records::export(console, &cluster, name, position).await
         }
+        (&Method::GET, ["api", "visitor"]) => Ok(json(encoded(&serde_json::json!({
+            "user": cluster.user(),
+            "sees_cluster": cluster.shows(Resource::Cluster),
+            "write": settings.write,
+        })))),
+        (&Method::GET, ["api", "queues", id, "records"]) => {
+            Ok(json(encoded(&jobs::list(&cluster, id, &query).await?)))
+        }
         (&Method::GET, ["api", page @ ..]) => {
             let view = View::parse(page, &query)?;
+            view.authorize(&cluster)?;
             console.touch();
             view.json(console, &cluster).await.map(json)
         }
@@ -171,6 +188,13 @@ async fn serve(console: &Arc<Console>, request: Request) -> Result<Response, Api
             let write = WritePermit::check(cluster.config(), &parts.headers)?;
             let body = read(body).await?;
             records::produce(&cluster, &write, name, &body).await
+        }
+        (&Method::POST, ["api", "actions", name]) => {
+            let write = WritePermit::check(cluster.config(), &parts.headers)?;
+            let body = read(body).await?;
+            Ok(json(encoded(
+                &Box::pin(actions::run(&cluster, &write, name, &body)).await?,
+            )))
         }
         (&Method::POST, ["api", "brokers", id, change @ ("drain" | "undrain")]) => {
             let write = WritePermit::check(cluster.config(), &parts.headers)?;

@@ -2,7 +2,7 @@
 
 use futures::{StreamExt, stream};
 use serde_json::{Value, json};
-use timberline_node::Overview;
+use timberline_node::{Operation, Overview, Resource};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     ConfigSource, DescribeQueueConfigRequest, DescribeQueueRequest, DescribeQueueResponse,
@@ -18,7 +18,10 @@ const PARTITIONS_MAX: usize = 500;
 /// The number of queues that are described at a time.
 const CONCURRENCY: usize = 16;
 
-async fn describe(cluster: &Overview, group_id: String) -> Result<DescribeQueueResponse, ApiError> {
+pub(super) async fn describe(
+    cluster: &Overview,
+    group_id: String,
+) -> Result<DescribeQueueResponse, ApiError> {
     cluster
         .call(DescribeQueueRequest {
             group_id,
@@ -43,7 +46,7 @@ fn summary(queue: &DescribeQueueResponse) -> Value {
         "id": queue.group_id,
         "workers": queue.workers,
         "topics": topics,
-        "lag": partitions().map(|at| at.lag).sum::<Option<i64>>(),
+        "lag": partitions().map(|at| at.lag).sum::<Option<i64>>().filter(|_| !topics.is_empty()),
         "lag_ms": partitions().filter_map(|at| at.oldest_ms).max(),
         "locked": sum(|at| at.locked),
         "retrying": sum(|at| at.retrying),
@@ -86,18 +89,28 @@ pub(super) async fn list(cluster: &Overview, filter: &str) -> Result<Value, ApiE
 }
 
 pub(super) async fn details(cluster: &Overview, id: &str) -> Result<Value, ApiError> {
-    let config = cluster.call(DescribeQueueConfigRequest {
-        group_id: id.to_owned(),
-    });
+    let config = async {
+        // A refusal would be audited at every update.
+        match cluster.may(Operation::DescribeConfigs, Resource::Group(id)) {
+            true => cluster
+                .call(DescribeQueueConfigRequest {
+                    group_id: id.to_owned(),
+                })
+                .await
+                .ok(),
+            false => None,
+        }
+    };
     let (queue, explanation, config) = tokio::join!(
         describe(cluster, id.to_owned()),
         explain(cluster, id),
         config
     );
-    // The settings need a permission of their own.
+
     let (mut queue, entries) = (queue?, config.unwrap_or_default().entries);
     let mut page = summary(&queue);
     page["me"] = cluster.me().into();
+    page["may_change"] = cluster.may(Operation::Read, Resource::Group(id)).into();
     page["explanation"] = explanation;
     page["partitions_count"] = queue.partitions.len().into();
     if queue.partitions.len() > PARTITIONS_MAX {

@@ -17,22 +17,20 @@ use timberline_proto::internal::console_browse_request::From;
 use timberline_proto::v1;
 
 use super::Console;
+use super::positions::{PARTITIONS_MAX, RECORDS_MAX, cursors, start_position};
 use super::request::{Query, WritePermit};
 use super::response::{encoded, json};
 use super::topics::{by_name, find_topic};
-use timberline_node::Overview;
+use timberline_node::{Operation, Overview, Resource};
 use timberline_state::metadata::table::{Topic, id_bytes};
 
-/// Maximum records per listing.
-const RECORDS_MAX: i32 = 200;
 const RECORDS_DEFAULT: i32 = 50;
 /// Default and maximum bytes shown of a key or value.
 const PREFIX_DEFAULT: i32 = 512;
 const PREFIX_MAX: i32 = 64 << 10;
 /// Approximate limit on key and value bytes per response.
 const RESPONSE_BYTES: i32 = 1 << 20;
-/// Maximum partitions read per request.
-const PARTITIONS_MAX: usize = 32;
+
 /// Timeout for reading records from a broker.
 const BROWSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -57,6 +55,9 @@ struct PartitionRecords {
     end: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<i64>,
+    /// The cursor for the preceding records.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    first: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
 }
@@ -139,7 +140,7 @@ impl Preview {
     }
 }
 
-/// Lists records.
+/// Lists records. With `cursors`, the limit applies to each partition, and the caller merges them.
 ///
 /// # Errors
 /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `INVALID_ARGUMENT`, or a read error if a single partition
@@ -161,7 +162,11 @@ pub(super) async fn list(
         "value",
         "header",
         "start",
+        "cursors",
+        "key_base64",
+        "where",
     ])?;
+    cluster.allow(Operation::Read, Resource::Topic(name))?;
     let topic = find_topic(cluster, name)?;
     let partition: Option<i32> = query.number("partition")?;
     let count = topic.partitions.len();
@@ -176,16 +181,34 @@ pub(super) async fn list(
     let bytes = query.bounded("bytes", PREFIX_DEFAULT, 0, PREFIX_MAX)?;
     let [key, value, header] =
         ["key", "value", "header"].map(|name| query.text(name).unwrap_or_default());
-    let _slot = console.browses.acquire().await;
-    let numbers: Vec<i32> = match partition {
-        Some(number) => vec![number],
-        None => (0..count.min(PARTITIONS_MAX) as i32).collect(),
+    let keys = query
+        .text("key_base64")
+        .into_iter()
+        .flat_map(|keys| keys.split(','));
+    let keys: Result<Vec<_>, _> = keys
+        .map(|key| STANDARD.decode(key).map(Into::into))
+        .collect();
+    let keys = keys.map_err(|error| ApiError::invalid("key_base64", error.to_string()))?;
+    let (is_paged, is_tail) = (
+        query.text("cursors").is_some(),
+        matches!(from, From::Tail(_)),
+    );
+    let cursors = match (query.text("cursors"), partition) {
+        (Some(text), _) => cursors(text)?,
+        (None, Some(number)) => vec![(number, None)],
+        (None, None) => (0..count.min(PARTITIONS_MAX) as i32)
+            .map(|number| (number, None))
+            .collect(),
     };
-    let requests = numbers.into_iter().map(|number| {
+    let _slot = console.browses.acquire().await;
+    let requests = cursors.into_iter().map(|(number, cursor)| {
         let request = pb::ConsoleBrowseRequest {
             topic_id: id_bytes(topic.id),
             partition: number,
-            from: Some(from),
+            from: Some(cursor.filter(|_| !is_tail).map_or(from, From::Offset)),
+            before_offset: (is_paged && is_tail).then(|| cursor.unwrap_or(i64::MAX)),
+            key_equals: keys.clone(),
+            value_fields: query.text("where").unwrap_or_default().to_owned(),
             records: limit,
             prefix_bytes: bytes.min(RESPONSE_BYTES / limit),
             key_contains: key.to_owned(),
@@ -204,49 +227,23 @@ pub(super) async fn list(
     for (number, response) in join_all(requests).await {
         match response {
             Ok(response) => list.take(number, response),
-            Err(error) if partition.is_some() => return Err(error),
+            Err(error) if partition.is_some() || error.reason == Some(Reason::InvalidArgument) => {
+                return Err(error);
+            }
             Err(error) => list.partitions.push(PartitionRecords {
                 partition: number,
                 start: None,
                 end: None,
                 next: None,
+                first: None,
                 error: Some(error.message),
             }),
         }
     }
-    list.order(
-        partition.is_some(),
-        matches!(from, From::Tail(_)),
-        limit as usize,
-    );
+    if !is_paged {
+        list.order(partition.is_some(), is_tail, limit as usize);
+    }
     Ok(json(encoded(&list)))
-}
-
-/// Where the listing starts; the tail by default.
-fn start_position(query: &Query, partition: Option<i32>, limit: i32) -> Result<From, ApiError> {
-    let specified = ["start", "offset", "time_ms", "tail"]
-        .into_iter()
-        .filter(|name| query.text(name).is_some());
-    if specified.count() > 1 {
-        return Err(ApiError::invalid(
-            "offset",
-            "specify only one of offset, time_ms and tail, and none of them with start",
-        ));
-    }
-    if let Some(offset) = query.number::<i64>("offset")? {
-        if partition.is_none() || offset < 0 {
-            let message = "an offset must not be negative and requires a partition";
-            return Err(ApiError::invalid("offset", message));
-        }
-        return Ok(From::Offset(offset));
-    }
-    if query.flag("start")? {
-        return Ok(From::TimestampMs(i64::MIN));
-    }
-    if let Some(time) = query.number::<i64>("time_ms")? {
-        return Ok(From::TimestampMs(time));
-    }
-    Ok(From::Tail(query.bounded("tail", limit, 1, RECORDS_MAX)?))
 }
 
 async fn from_leader(
@@ -263,7 +260,14 @@ async fn from_leader(
         &request.value_contains,
         &request.header_contains,
     ];
-    if response.scanned.is_none() && filters.iter().any(|text| !text.is_empty()) {
+    let has_newer_fields = !request.key_equals.is_empty()
+        || !request.value_fields.is_empty()
+        || request
+            .before_offset
+            .is_some_and(|offset| offset < i64::MAX);
+    if response.first_offset.is_none() && has_newer_fields
+        || response.scanned.is_none() && filters.iter().any(|text| !text.is_empty())
+    {
         return Err(ApiError::new(
             Reason::NotSupported,
             format!("broker {leader} must be upgraded before it can search"),
@@ -279,6 +283,7 @@ impl List {
             start: Some(response.log_start_offset),
             end: Some(response.high_watermark),
             next: Some(response.next_offset),
+            first: response.first_offset,
             error: None,
         });
         self.scanned += response.scanned.unwrap_or(0);

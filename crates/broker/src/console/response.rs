@@ -68,7 +68,7 @@ struct ErrorBody<'a> {
 }
 
 /// Converts an error to an HTTP response.
-pub(crate) fn error_response(error: &ApiError) -> Response {
+pub(super) fn error_response(error: &ApiError) -> Response {
     let status = match error.code {
         Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => {
             StatusCode::BAD_REQUEST
@@ -92,6 +92,38 @@ pub(crate) fn error_response(error: &ApiError) -> Response {
         response
             .headers_mut()
             .insert(header::WWW_AUTHENTICATE, scheme);
+    }
+    response
+}
+
+/// Whether a browser will display the response as a document.
+pub(crate) fn wants_page(headers: &HeaderMap) -> bool {
+    let accept = headers.get(header::ACCEPT);
+    accept.is_some_and(|types| types.as_bytes().starts_with(b"text/html,application/xhtml"))
+}
+
+/// Like [`error_response`], but optionally as a page. That uses no assets, which would be refused too.
+pub(crate) fn refusal(error: &ApiError, as_page: bool) -> Response {
+    let mut response = error_response(error);
+    if as_page {
+        let title = match error.code {
+            Code::Unauthenticated => "Log in to continue",
+            Code::PermissionDenied => "Access is denied",
+            _ => "This page cannot be displayed",
+        };
+        let message = error.message.replace('&', "&amp;").replace('<', "&lt;");
+        *response.body_mut() = format!(
+            include_str!("refusal.html"),
+            title = title,
+            message = message
+        )
+        .into();
+        let headers = response.headers_mut();
+        headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("text/html; charset=utf-8"),
+        );
+        add_security_headers(headers);
     }
     response
 }

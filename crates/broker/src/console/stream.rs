@@ -105,6 +105,7 @@ impl EventStream {
                 }
             }
             let cluster = self.viewer.overview().ok()?;
+            self.view.authorize(&cluster).ok()?;
             self.changes = Some(cluster.changes());
             let (name, data) = match self.view.json(&self.console, &cluster).await {
                 Ok(json) => ("page", json),

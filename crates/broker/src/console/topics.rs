@@ -11,11 +11,12 @@ use timberline_proto::internal as pb;
 use timberline_proto::v1;
 
 use super::Console;
+use super::groups::shown_groups;
 use super::history::{GroupHistory, History, SAMPLE_MS, Series};
 use super::racks::{PartitionView, ReplicaHealth, Role};
-use timberline_node::Overview;
+use timberline_node::{Operation, Overview, Resource};
 use timberline_state::metadata::plan::unknown_topic_named;
-use timberline_state::metadata::table::{Topic, id_bytes};
+use timberline_state::metadata::table::{Table, Topic, id_bytes};
 use timberline_state::topic::name::is_internal;
 
 /// How long a broker may take to describe its replicas.
@@ -72,9 +73,12 @@ fn lag_in(group: &GroupHistory, topic: &str) -> Option<(i64, i64)> {
 }
 
 /// For each topic, the number of groups and the one with the highest lag.
-fn slowest_group_by_topic(history: &History) -> HashMap<&str, (usize, Option<SlowestGroup>)> {
+fn slowest_group_by_topic<'a>(
+    cluster: &Overview,
+    history: &'a History,
+) -> HashMap<&'a str, (usize, Option<SlowestGroup>)> {
     let mut all: HashMap<&str, (usize, Option<SlowestGroup>)> = HashMap::new();
-    for (id, group) in &history.groups {
+    for (id, group) in shown_groups(cluster, history) {
         let partitions = group.last.partitions.iter();
         let topics: BTreeSet<&str> = partitions.map(|entry| entry.topic.as_str()).collect();
         for topic in topics {
@@ -97,11 +101,16 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str, internal
     let live = cluster.live_brokers();
     let table = cluster.table();
     let history = console.history.lock();
-    let worst = slowest_group_by_topic(&history);
+    let worst = slowest_group_by_topic(cluster, &history);
     let wanted = |topic: &&Arc<Topic>| {
         topic.name.contains(filter) && (internal || !is_internal(&topic.name))
     };
-    let mut found: Vec<&Arc<Topic>> = table.topics().filter(wanted).collect();
+    let shown = || {
+        table
+            .topics()
+            .filter(|topic| cluster.shows(Resource::Topic(&topic.name)))
+    };
+    let mut found: Vec<&Arc<Topic>> = shown().filter(wanted).collect();
     found.sort_by(|a, b| a.name.cmp(&b.name));
     let rows = found.iter().take(LISTED_MAX).map(|topic| {
         let seen = |(number, partition)| {
@@ -138,7 +147,7 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str, internal
         sample_ms: SAMPLE_MS,
         topics: rows.collect(),
         found: found.len(),
-        count: table.topic_count(),
+        count: shown().count(),
     }
 }
 
@@ -160,6 +169,14 @@ pub(super) struct TopicPage {
     rate_chart: Series<f64>,
     groups: Vec<SlowestGroup>,
     config: Vec<Setting>,
+    /// The size of one replica, including the records that only the store has.
+    bytes: Option<u64>,
+    /// `None` if that is unknown.
+    queues: Option<Vec<String>>,
+    /// What the visitor's ACLs permit.
+    may_read: bool,
+    may_configure: bool,
+    may_delete: bool,
 }
 
 #[derive(Serialize)]
@@ -215,11 +232,49 @@ struct Setting {
     documentation: String,
 }
 
+/// # Errors
+/// `PERMISSION_DENIED`, whether or not the topic exists.
+pub(super) fn authorize(cluster: &Overview, name: &str) -> Result<(), ApiError> {
+    match cluster.shows(Resource::Topic(name)) {
+        true => Ok(()),
+        false => cluster.allow(Operation::Describe, Resource::Topic(name)),
+    }
+}
+
+/// Whether a queue sends its dead letters to the topic.
+pub(super) fn has_dead_letters_of(table: &Table, topic: &str, queue: &str) -> bool {
+    table
+        .group_config(queue)
+        .settings
+        .dead_letter_topic
+        .as_deref()
+        == Some(topic)
+}
+
+/// The visitor's queues that read or fill a topic, unless a coordinator does not respond.
+pub(super) async fn queues_of(cluster: &Overview, name: &str) -> Option<Vec<String>> {
+    let listed = tokio::time::timeout(REPLICAS_TIMEOUT, cluster.call(v1::ListQueuesRequest {}))
+        .await
+        .ok()?
+        .ok()?;
+    let reading = listed.queues.into_iter().filter(|queue| {
+        queue.topics.iter().any(|topic| topic == name)
+            || has_dead_letters_of(&cluster.table(), name, &queue.group_id)
+    });
+    listed.errors.is_empty().then(|| {
+        reading
+            .map(|queue| queue.group_id)
+            .take(LISTED_MAX)
+            .collect()
+    })
+}
+
 /// The topic with this name.
 ///
 /// # Errors
-/// `UNKNOWN_TOPIC`.
+/// `PERMISSION_DENIED`, `UNKNOWN_TOPIC`.
 pub(super) fn find_topic(cluster: &Overview, name: &str) -> Result<Arc<Topic>, ApiError> {
+    authorize(cluster, name)?;
     let topic = cluster.table().topic_named(name).cloned();
     topic.ok_or_else(|| unknown_topic_named(name))
 }
@@ -248,8 +303,12 @@ pub(super) async fn details(
         .iter()
         .flat_map(|(_, entry)| entry.replicas.iter().map(|(broker, ..)| *broker))
         .collect();
-    let reported = replica_reports(cluster, &topic, &hosts, &live, from).await;
-    let config = match cluster.may_describe_config(name) {
+    let (reported, queues) = tokio::join!(
+        replica_reports(cluster, &topic, &hosts, &live, from),
+        queues_of(cluster, name)
+    );
+    let may = |operation| cluster.may(operation, Resource::Topic(name));
+    let config = match may(Operation::DescribeConfigs) {
         true => config(cluster, name).await?,
         false => Vec::new(),
     };
@@ -270,7 +329,7 @@ pub(super) async fn details(
     brokers.sort_by(|a, b| (&a.rack, a.id).cmp(&(&b.rack, b.id)));
     let history = console.history.lock();
     let sampled = history.topics.get(&topic.id);
-    let groups = history.groups.iter().filter_map(|(id, group)| {
+    let groups = shown_groups(cluster, &history).filter_map(|(id, group)| {
         let (lag, lag_ms) = lag_in(group, name)?;
         let group = id.clone();
         Some(SlowestGroup { group, lag, lag_ms })
@@ -279,7 +338,12 @@ pub(super) async fn details(
     groups.sort_by_key(|entry| std::cmp::Reverse((entry.lag_ms, entry.lag)));
     Ok(TopicPage {
         me: cluster.me(),
-        write: cluster.config().console.write && !is_internal(name),
+        write: cluster.config().console.write && !is_internal(name) && may(Operation::Write),
+        bytes: sampled.and_then(|entry| entry.bytes),
+        queues,
+        may_read: may(Operation::Read),
+        may_configure: may(Operation::AlterConfigs),
+        may_delete: may(Operation::Delete),
         sample_ms: SAMPLE_MS,
         name: topic.name.clone(),
         id: topic.id.to_string(),

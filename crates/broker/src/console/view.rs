@@ -8,8 +8,11 @@ use tokio::sync::Mutex;
 
 use super::request::{Query, number};
 use super::response::encoded;
-use super::{Console, brokers, groups, not_found, queues, racks, timeline, topics, transactions};
-use timberline_node::Overview;
+use super::{
+    Console, access, backup, brokers, groups, not_found, queues, racks, timeline, topics,
+    transactions,
+};
+use timberline_node::{Operation, Overview, Resource};
 
 /// A console page that can receive live updates.
 #[derive(Clone, Debug, PartialEq)]
@@ -25,6 +28,8 @@ pub(super) enum View {
     Brokers,
     Broker { id: i32 },
     Transactions { prefix: String },
+    Backup,
+    Access { filter: String, topic: String },
 }
 
 impl View {
@@ -62,10 +67,38 @@ impl View {
                 (View::Broker { id }, &[])
             }
             ["transactions"] => (View::Transactions { prefix: filter() }, &["q"]),
+            ["backup"] => (View::Backup, &[]),
+            ["access"] => {
+                let topic = query.text("topic").unwrap_or_default().to_owned();
+                (
+                    View::Access {
+                        filter: filter(),
+                        topic,
+                    },
+                    &["q", "topic"],
+                )
+            }
             _ => return Err(not_found("there is no such page")),
         };
         query.allow_only(known)?;
         Ok(view)
+    }
+
+    /// Must precede [`View::json`]. Lists are open to all, and omit what the visitor may not see.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED`.
+    pub(super) fn authorize(&self, cluster: &Overview) -> Result<(), ApiError> {
+        let resource = match self {
+            View::Topics { .. }
+            | View::Groups { .. }
+            | View::Queues { .. }
+            | View::Transactions { .. } => Resource::Visible,
+            View::Topic { name, .. } => return topics::authorize(cluster, name),
+            View::Group { id } | View::Queue { id } => Resource::Group(id),
+            _ => Resource::Cluster,
+        };
+        cluster.allow(Operation::Describe, resource)
     }
 
     /// The refresh interval when no change is signalled. Longer for pages that query other brokers.
@@ -76,6 +109,8 @@ impl View {
             | View::Queues { .. }
             | View::Queue { .. }
             | View::Broker { .. }
+            | View::Backup
+            | View::Access { .. }
             | View::Transactions { .. } => Duration::from_millis(1000),
             _ => Duration::from_millis(500),
         }
@@ -110,6 +145,10 @@ impl View {
             View::Transactions { prefix } => {
                 return Ok(encoded(&transactions::list(cluster, prefix).await?));
             }
+            View::Backup => return Ok(encoded(&backup::page(console, cluster).await?)),
+            View::Access { filter, topic } => {
+                return Ok(encoded(&access::page(cluster, filter, topic).await?));
+            }
             View::Racks { filter } => &|| encoded(&racks::page(console, cluster, filter)),
             View::Topics { filter, internal } => {
                 &|| encoded(&topics::list(console, cluster, filter, *internal))
@@ -117,7 +156,11 @@ impl View {
             View::Groups { filter } => &|| encoded(&groups::list(console, cluster, filter)),
             View::Brokers => &|| encoded(&brokers::list(console, cluster)),
         };
-        Ok(console.cache.get(self, make).await)
+        // Only unfiltered pages can be shared.
+        Ok(match cluster.shows(Resource::Cluster) {
+            true => console.cache.get(self, make).await,
+            false => make(),
+        })
     }
 }
 

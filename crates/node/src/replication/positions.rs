@@ -57,7 +57,7 @@ pub struct Position {
     pub unread: i64,
     /// The oldest open transaction, if an age was requested.
     pub open_transaction: Option<pb::OpenTransaction>,
-    /// The size of the leader's replica.
+    /// The size of the leader's replica, and of the records that only the store has.
     pub size_bytes: Option<u64>,
     /// Whether tiered storage failed to provide the record. The age is then at most a lower bound.
     pub is_unreadable: bool,
@@ -294,10 +294,19 @@ fn look_up(
         next_record: unread.map(|unread| unread.first),
         unread: unread.map(|unread| unread.count),
         open_transaction,
-        size_bytes: Some(log.segments().size_bytes()),
+        size_bytes: Some(whole_size(log)),
         offset_at_time: item.timestamp_ms.map(|_| ends.high_watermark),
         is_unreadable,
         error: None,
     };
     Ok((result, by_time))
+}
+
+/// Records that are both on disk and in the store count once, except in the active segment.
+fn whole_size(log: &timberline_storage::RaftLog) -> u64 {
+    let (segments, pointer) = (log.segments(), log.tier().pointer);
+    match segments.local_start() > segments.log_start() {
+        true => pointer.bytes + log.records().bytes_from(pointer.uploaded).1,
+        false => segments.size_bytes(),
+    }
 }

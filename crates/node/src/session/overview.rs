@@ -4,8 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::RwLockReadGuard;
 use timberline_proto::error::ApiError;
+use timberline_proto::v1::{RedriveQueueResponse, RedriveSelectionRequest};
+use timberline_state::access::AclIndex;
 use timberline_state::metadata::leadership::Leadership;
 use timberline_state::metadata::table::{Broker, Table};
 use tokio::sync::watch;
@@ -15,7 +18,8 @@ use super::{Call, Operation, Resource, Session};
 use crate::base::config::BrokerConfig;
 use crate::replication::positions::{self, Position, PositionQuery};
 
-/// The cluster view of a caller with permission to describe the cluster.
+/// An authenticated caller's view of the cluster. Calls are authorized as usual, but the metadata is
+/// not filtered: check [`Overview::shows`] before revealing any of it.
 #[derive(Clone)]
 pub struct Overview(Session);
 
@@ -23,7 +27,7 @@ impl Session {
     /// # Errors
     /// As [`Session::allow`].
     pub fn overview(&self) -> Result<Overview, ApiError> {
-        self.allow(Operation::Describe, Resource::Cluster)?;
+        self.allow(Operation::Describe, Resource::Visible)?;
         Ok(Overview(self.clone()))
     }
 }
@@ -55,9 +59,32 @@ impl Overview {
         self.0.node.metadata.table()
     }
 
-    /// Whether the caller may see a topic's configuration.
-    pub fn may_describe_config(&self, topic: &str) -> bool {
-        self.0.may_describe_config(topic)
+    /// The caller's name, if it has authenticated.
+    pub fn user(&self) -> Option<String> {
+        self.0.caller.user().map(|user| user.name.to_string())
+    }
+
+    /// As [`Session::may`].
+    pub fn may(&self, operation: Operation, resource: Resource<'_>) -> bool {
+        self.0.may(operation, resource)
+    }
+
+    /// Whether the caller may describe the resource or the whole cluster. Not audited.
+    pub fn shows(&self, resource: Resource<'_>) -> bool {
+        self.may(Operation::Describe, Resource::Cluster) || self.may(Operation::Describe, resource)
+    }
+
+    /// As [`Session::allow`].
+    ///
+    /// # Errors
+    /// As [`Session::allow`].
+    pub fn allow(&self, operation: Operation, resource: Resource<'_>) -> Result<(), ApiError> {
+        self.0.allow(operation, resource)
+    }
+
+    /// The users, ACLs and quotas.
+    pub fn acls(&self) -> Arc<AclIndex> {
+        self.0.node.metadata.acls()
     }
 
     /// The registered brokers.
@@ -112,6 +139,14 @@ impl Overview {
     /// As [`Session::call`].
     pub async fn call<C: Call>(&self, request: C) -> Result<C::Response, ApiError> {
         self.0.call(request).await
+    }
+
+    /// What one page of a redrive would do. Unlike a validation, this looks for the originals.
+    pub fn predict_redrive(
+        &self,
+        selection: RedriveSelectionRequest,
+    ) -> BoxFuture<'_, Result<RedriveQueueResponse, ApiError>> {
+        Box::pin(self.0.predict_redrive(selection))
     }
 
     /// Runs a broker-specific call on the given broker.

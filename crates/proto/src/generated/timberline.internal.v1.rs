@@ -497,6 +497,15 @@ pub struct ConsoleBrowseRequest {
     /// `NAME=TEXT`, or text to find in any header's name or value.
     #[prost(string, tag = "10")]
     pub header_contains: ::prost::alloc::string::String,
+    /// Unless this is empty, the key or its decoded form must equal one of these.
+    #[prost(bytes = "bytes", repeated, tag = "11")]
+    pub key_equals: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Conditions on the fields of a JSON value; see docs/console.md.
+    #[prost(string, tag = "12")]
+    pub value_fields: ::prost::alloc::string::String,
+    /// With `tail`: the records precede this offset, and none between them and it is left out.
+    #[prost(int64, optional, tag = "13")]
+    pub before_offset: ::core::option::Option<i64>,
     #[prost(oneof = "console_browse_request::From", tags = "3, 4, 5")]
     pub from: ::core::option::Option<console_browse_request::From>,
 }
@@ -528,6 +537,10 @@ pub struct ConsoleBrowseResponse {
     /// The number of records examined. Absent from older brokers, which do not filter.
     #[prost(int64, optional, tag = "5")]
     pub scanned: ::core::option::Option<i64>,
+    /// The `before_offset` of the preceding page. Absent from older brokers, which ignore the
+    /// request's fields 11 to 13.
+    #[prost(int64, optional, tag = "6")]
+    pub first_offset: ::core::option::Option<i64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConsoleRecord {

@@ -3,6 +3,9 @@
 import { h, show } from "./dom.js";
 import { span } from "./format.js";
 import { Live } from "./live.js";
+import { sortable } from "./table.js";
+import * as access from "./access.js";
+import * as backup from "./backup.js";
 import * as racks from "./racks.js";
 import * as timeline from "./timeline.js";
 import * as topics from "./topics.js";
@@ -22,7 +25,12 @@ const NAV = [
   ["brokers", "Brokers"],
   ["transactions", "Transactions"],
   ["schemas", "Schemas"],
+  ["backup", "Backup"],
+  ["access", "Access"],
 ];
+// These need `describe` on the cluster.
+const CLUSTER_PAGES = ["racks", "timeline", "brokers", "backup", "access"];
+const offered = () => NAV.map(([name, title], at) => [name, title, String((at + 1) % 10)]).filter(([name]) => context.visitor.sees_cluster || !CLUSTER_PAGES.includes(name));
 
 const PAGES = {
   racks: [racks],
@@ -33,6 +41,8 @@ const PAGES = {
   brokers: [brokers, { title: brokers.titleOne, render: brokers.renderOne }],
   transactions: [transactions],
   schemas: [schemas.subjects, schemas.subject],
+  backup: [backup],
+  access: [access],
 };
 
 const main = document.getElementById("main");
@@ -47,16 +57,17 @@ let me;
 let consoles = [];
 
 function parse(hash) {
-  const [path, query = ""] = hash.replace(/^#\/?/, "").split("?");
+  const [path, query = ""] = hash.replace(/^#\/?/, "").split(/\?(.*)/);
   let parts;
   try {
     parts = path.split("/").filter(Boolean).map(decodeURIComponent);
   } catch {
     parts = [];
   }
-  const [name = "racks", one] = parts;
+  const [[home]] = offered();
+  const [name = home, one] = parts;
   const page = PAGES[name]?.[one === undefined ? 0 : 1];
-  return { name: page ? name : "racks", one: page ? one : undefined, page: page ?? racks, query: new URLSearchParams(query) };
+  return { name: page ? name : home, one: page ? one : undefined, page: page ?? PAGES[home][0], query: new URLSearchParams(query) };
 }
 
 export function href(...parts) {
@@ -65,7 +76,7 @@ export function href(...parts) {
 
 function apiPath() {
   const path = [route.name, route.one].filter((part) => part !== undefined).map(encodeURIComponent).join("/");
-  const query = route.query.toString();
+  const query = new URLSearchParams([...route.query].filter(([name]) => route.page.parameters?.includes(name) ?? true)).toString();
   return query ? `${path}?${query}` : path;
 }
 
@@ -77,6 +88,10 @@ const context = {
   },
   // Changes parameters of the page without leaving it.
   set(changes) {
+    context.remember(changes);
+    watch();
+  },
+  remember(changes) {
     for (const [name, value] of Object.entries(changes)) {
       if (value === "" || value === undefined || value === false) route.query.delete(name);
       else route.query.set(name, String(value));
@@ -84,7 +99,6 @@ const context = {
     const query = route.query.toString();
     const path = href(...[route.name, route.one].filter((part) => part !== undefined));
     history.replaceState(null, "", query ? `${path}?${query}` : path);
-    watch();
   },
   async get(path, signal) {
     return answer(await fetch(`/console/api/${path}`, { signal }));
@@ -100,9 +114,9 @@ const context = {
 };
 
 async function answer(response) {
+  if (response.ok) return response.json();
   const body = await response.json().catch(() => ({}));
-  if (!response.ok) throw new Error(body.error?.message ?? `the broker returned HTTP ${response.status}`);
-  return body;
+  throw Object.assign(new Error(body.error?.message ?? `the request failed with HTTP ${response.status}`), { status: response.status, reason: body.error?.reason });
 }
 
 function draw(data) {
@@ -110,7 +124,7 @@ function draw(data) {
   if (data.me !== undefined) me = data.me;
   if (data.racks) remember(data.racks.flatMap((rack) => rack.brokers));
   if (route.name === "brokers" && data.brokers) remember(data.brokers);
-  show(main, h("div", { class: "page", key: `${route.name}/${route.one ?? ""}` }, route.page.render(data, context)));
+  show(main, sortable(h("div", { class: "page", key: `${route.name}/${route.one ?? ""}` }, route.page.render(data, context))));
   document.title = `${route.page.title(route.one, data)} · Timberline`;
 }
 
@@ -122,11 +136,23 @@ function remember(brokers) {
   });
 }
 
+// A refused stream has no readable response, so this asks again for the reason.
+async function explainRefusal() {
+  const stream = live;
+  const error = await context.get(apiPath()).then(() => undefined, (error) => error);
+  if (stream !== live || !(error?.status < 500)) return;
+  live.close();
+  told("failed", error);
+  show(pulse);
+}
+
 function told(name, data) {
+  if (name === "refused") return explainRefusal();
   if (name === "page") draw(data);
   if (name === "failed") {
     last = undefined;
-    show(main, h("div", { class: "notice bad" }, h("h1", null, "This page cannot be displayed"), h("p", null, data.message)));
+    show(main, h("div", { class: "notice bad" }, h("h1", null, { 401: "Log in again", 403: "Access is denied" }[data.status] ?? "This page cannot be displayed"),
+      h("p", null, data.message), h("p", null, h("a", { href: "/console/" }, "Go to the first page"))));
   }
   if (name === "silent") silent(data);
   else if (name !== "speaks") {
@@ -163,9 +189,10 @@ function loadOnce() {
 }
 
 function go() {
+  if (!context.visitor) return;
   route = parse(location.hash);
   last = undefined;
-  show(document.getElementById("nav"), NAV.map(([name, title]) =>
+  show(document.getElementById("nav"), offered().map(([name, title]) =>
     h("a", { href: href(name), "aria-current": route.name === name ? "page" : undefined }, title)));
   document.title = `${route.page.title(route.one)} · Timberline`;
   show(main, h("p", { class: "quiet loading", key: "loading" }, "Loading …"));
@@ -177,7 +204,7 @@ function help() {
   const key = (name, what) => [h("dt", null, h("kbd", null, name)), h("dd", null, what)];
   const dialog = h("dialog", { class: "help", "aria-label": "Keys" },
     h("h2", null, "Keys"),
-    h("dl", null, NAV.map(([, title], at) => key(String(at + 1), title)), key("/", "focus the filter"), key("Esc", "leave a field or close this dialog"), key("?", "show keyboard shortcuts")),
+    h("dl", null, offered().map(([, title, digit]) => key(digit, title)), key("/", "focus the filter"), key("Esc", "leave a field or close this dialog"), key("?", "show keyboard shortcuts")),
     h("form", { method: "dialog" }, h("button", { autofocus: true }, "Close")));
   dialog.addEventListener("close", () => dialog.remove());
   document.body.append(dialog);
@@ -192,7 +219,7 @@ document.addEventListener("keydown", (event) => {
     return;
   }
   if (document.querySelector("dialog[open]")) return;
-  const page = NAV[Number(event.key) - 1];
+  const page = context.visitor && offered().find(([, , digit]) => digit === event.key);
   if (page) location.hash = href(page[0]);
   else if (event.key === "/") document.querySelector("[data-filter]")?.focus();
   else if (event.key === "?") help();
@@ -205,7 +232,14 @@ document.querySelector(".skip").addEventListener("click", (event) => {
   main.focus();
 });
 
-window.addEventListener("hashchange", go);
+window.addEventListener("hashchange", () => {
+  go();
+  main.focus({ preventScroll: true });
+});
 window.addEventListener("pagehide", () => live?.close());
 window.addEventListener("pageshow", (event) => event.persisted && go());
-go();
+context.get("visitor").then((visitor) => {
+  context.visitor = visitor;
+  show(document.getElementById("user"), visitor.user);
+  go();
+}, (error) => told("failed", error));

@@ -3,6 +3,7 @@
 import { chart, spark } from "./chart.js";
 import { h } from "./dom.js";
 import { bytes, count, list, many, moment, span } from "./format.js";
+import { fact } from "./parts.js";
 import { badges } from "./racks.js";
 import { settings } from "./topic.js";
 
@@ -16,10 +17,11 @@ export function render(data, context) {
   return [
     h("h1", null, "Brokers"),
     h("table", { class: "stack" },
-      h("thead", null, h("tr", null, ["broker", "rack", "in", "out", "sync p99", "disk free", "log", "since"].map((name) => h("th", { scope: "col" }, name)))),
+      h("thead", null, h("tr", null, ["broker", "rack", "Kafka", "in", "out", "sync p99", "disk free", "log", "since"].map((name) => h("th", { scope: "col" }, name)))),
       h("tbody", null, data.brokers.map((one) => h("tr", { key: one.id },
         h("th", { scope: "row" }, h("a", { href: context.href("brokers", String(one.id)) }, `Broker ${one.id}`), badges(one)),
         cell("rack", one.rack || "–"),
+        cell("Kafka", one.kafka.join(", ") || "–"),
         cell("in", one.bytes_in === undefined ? "–" : perSecond(one.bytes_in), spark(one.charts.bytes_in, "bytes in")),
         cell("out", one.bytes_out === undefined ? "–" : perSecond(one.bytes_out), spark(one.charts.bytes_out, "bytes out")),
         cell("sync p99", span(one.sync_p99_ms)),
@@ -50,7 +52,8 @@ function drain(data, context) {
       }
     },
   }, words);
-  return h("div", { class: "strip", key: `drain ${broker.state}`, keep: true }, broker.state === "active" ? ask("drain", "drain this broker") : ask("undrain", "end the drain"), outcome);
+  return h("div", { class: "strip", key: `drain ${broker.state}`, keep: true }, broker.state === "active" ? ask("drain", "drain this broker") : ask("undrain", "end the drain"),
+    h("code", null, `timberline broker ${broker.state === "active" ? "drain" : "undrain"} ${broker.id}`), outcome);
 }
 
 function roles(data, context) {
@@ -97,13 +100,12 @@ function kafkaClients(data) {
 
 export function renderOne(data, context) {
   const { broker } = data;
-  const fact = (name, value) => h("div", null, h("dt", null, name), h("dd", null, value));
   const risk = data.at_risk.map(([topic, partition]) => `${topic} / ${partition}`);
   const more = data.at_risk_count - risk.length;
   return [
     h("h1", null, `Broker ${broker.id}`, badges(broker)),
     h("dl", { class: "facts" },
-      fact("rack", broker.rack || "none"), fact("clients", broker.grpc), fact("http", broker.http), fact("version", broker.version),
+      fact("rack", broker.rack || "none"), fact("Kafka", broker.kafka.join(", ") || "off"), fact("gRPC", broker.grpc), fact("HTTP", broker.http), fact("version", broker.version),
       fact("since", moment(broker.started_at_ms)), fact("disk free", broker.disk_total_bytes ? `${bytes(broker.disk_free_bytes)} of ${bytes(broker.disk_total_bytes)}` : "–"),
       fact("log", bytes(broker.log_bytes)), fact("sync p99", span(broker.sync_p99_ms))),
     data.silent && h("p", { class: "notice bad" }, `The broker is not responding: ${data.silent}`),

@@ -32,7 +32,10 @@ function add(node, children) {
 export function show(parent, ...children) {
   const wanted = document.createDocumentFragment();
   add(wanted, children);
+  const focused = document.activeElement;
   patchChildren(parent, wanted);
+  // An element loses the focus when it is moved.
+  if (focused !== document.activeElement && focused.isConnected) focused.focus({ preventScroll: true });
 }
 
 function same(a, b) {

@@ -1,19 +1,42 @@
 // The diagnosis at the top of a group's page.
 
+import { configureTopic, resetOffsets } from "./actions.js";
 import { h } from "./dom.js";
+import { showJobs } from "./jobs.js";
 
 export function recordLink({ topic, partition, offset }, context) {
   const query = offset === null ? "" : `?partition=${partition}&offset=${offset}`;
   return h("a", { href: context.href("topics", topic) + query }, `${topic} / ${partition}`);
 }
 
-export function explanation({ status, summary, findings, notes }, context, label = "First unread record") {
+/**
+ * The actions and pages that correspond to the commands in a finding.
+ * @param {{ advice: string, command: string, partitions: { topic: string, partition: number }[] }} finding
+ * @param {{ id: string, may_reset?: boolean }} group
+ * @param {import("./parts.js").Context} context
+ */
+function remedies({ advice, command, partitions }, group, context) {
+  const names = (...starts) => starts.some((start) => command.startsWith(`timberline ${start}`) || advice.includes(`timberline ${start}`));
+  const topics = partitions.map((at) => at.topic);
+  const link = (page, text) => h("a", { href: context.href(page) }, text);
+  return [
+    names("group seek") && group.may_reset && resetOffsets(context, group.id, topics, partitions.length === 1 ? partitions[0].partition : undefined),
+    names("topic config") && topics.length > 0 && configureTopic(context, topics[0], "Change the retention", "retention.ms="),
+    names("queue records", "queue retry", "queue discard") && h("button", { onclick: () => showJobs(/--state (retrying|locked)$/.exec(command)?.[1] ?? "") }, "Go to the jobs"),
+    names("transaction") && link("transactions", "Open transactions"),
+    context.visitor.sees_cluster && [names("acl", "quota") && link("access", "ACLs and quotas"), names("cluster health", "partition list") && link("racks", "Cluster health")],
+  ];
+}
+
+export function explanation(group, context, label = "First unread record") {
+  const { status, summary, findings, notes } = group.explanation;
   const finding = (found) => h("div", { class: "verdict warn", "data-cause": found.cause },
     h("h2", null, found.summary),
     h("ul", { class: "plain quiet" }, found.evidence.map((line) => h("li", null, line))),
     found.partitions.length > 0 && h("p", null, `${label}: `, found.partitions.map((at, index) => [index > 0 && ", ", recordLink(at, context)])),
     h("p", null, found.advice),
-    h("p", null, "Next: ", h("code", null, found.command)));
+    h("p", null, "Next: ", h("code", null, found.command)),
+    h("p", { class: "strip" }, remedies(found, group, context)));
   return h("section", { class: "explanation", "data-status": status },
     findings.length > 0 ? findings.map(finding)
       : h("p", { class: status === "healthy" ? "verdict" : "verdict warn" }, h("b", null, status === "healthy" ? "Healthy. " : "Unknown. "), summary),

@@ -66,3 +66,16 @@ export function list(items, last = "and") {
 export function rack(name) {
   return name === "" ? "no rack" : `rack ${name}`;
 }
+
+const FACTORS = { B: 1, KiB: 2 ** 10, MiB: 2 ** 20, GiB: 2 ** 30, TiB: 2 ** 40, PiB: 2 ** 50, ms: 1, s: 1e3, m: 6e4, h: 3.6e6, d: 8.64e7 };
+
+/**
+ * Reads back the count, size or duration with which a text begins.
+ * @param {string} text
+ * @returns {number | undefined}
+ */
+export function magnitude(text) {
+  if ([NOTHING, "null", "none"].includes(text)) return text === "none" ? 0 : -Infinity;
+  const found = /^(-?\d[\d,]*(?:\.\d+)?)(?: (B|.iB|ms|[smhd])(?: (\d+) ([smh]))?)?(?:$|\/s| [·×] | of )/.exec(text);
+  return found ? found[1].replaceAll(",", "") * (FACTORS[found[2]] ?? 1) + (found[3] ?? 0) * (FACTORS[found[4]] ?? 0) : undefined;
+}

@@ -1,9 +1,11 @@
 // Groups: how far behind, which member has what, and what changed.
 
+import { resetOffsets } from "./actions.js";
 import { chart, spark } from "./chart.js";
 import { h } from "./dom.js";
 import { explanation, recordLink } from "./explain.js";
 import { clock, count, list, many, moment, span } from "./format.js";
+import { brokerLink, fact } from "./parts.js";
 import { filter } from "./racks.js";
 import { lag } from "./topics.js";
 
@@ -16,7 +18,8 @@ export function render(data, context) {
   const cell = (label, ...content) => h("td", { "data-label": label }, content);
   return [
     h("h1", null, "Groups"),
-    h("div", { class: "strip" }, filter(context, "groups")),
+    h("div", { class: "strip" }, filter(context, "groups"),
+      data.errors.length > 0 && context.query.has("q") && h("a", { href: context.href("groups", context.query.get("q")) }, "Open the group with this ID")),
     data.errors.map((error) => h("p", { class: "notice warn" }, `Some groups are missing: ${error}`)),
     data.groups.length < data.found && h("p", { class: "quiet" }, `${count(data.groups.length)} of ${many(data.found, "group")} are shown; use the filter to find others.`),
     data.groups.length === 0 ? h("p", { class: "quiet" }, data.count === 0 ? "No groups found yet." : "No groups match the filter.")
@@ -65,7 +68,7 @@ function partitions(data, context) {
   return h("section", null, h("h2", null, "Partitions"),
     data.partitions_count > data.partitions.length && h("p", { class: "quiet" }, `The ${count(data.partitions.length)} partitions with the highest lag, out of ${count(data.partitions_count)}.`),
     h("table", { class: "stack" },
-      h("thead", null, h("tr", null, ["partition", "member", "committed", "end", "lag", ""].map((name) => h("th", { scope: "col" }, name)))),
+      h("thead", null, h("tr", null, ["partition", "member", "committed", "end", "lag", "relative lag"].map((name) => h("th", { scope: "col" }, name)))),
       h("tbody", null, data.partitions.map((one) => h("tr", { key: `${one.topic}/${one.partition}` },
         h("th", { scope: "row" }, recordLink({ ...one, offset: one.lag > 0 ? Math.max(one.committed ?? 0, one.start) : null }, context)),
         h("td", { "data-label": "member" }, one.member === "" ? h("span", { class: "quiet" }, "nobody") : h("span", { title: one.member }, names.get(one.member) ?? shortId(one.member))),
@@ -76,12 +79,11 @@ function partitions(data, context) {
 }
 
 export function renderOne(data, context) {
-  const fact = (name, value) => h("div", null, h("dt", null, name), h("dd", null, value));
   return [
-    h("h1", null, data.id, state(data.state)),
-    explanation(data.explanation, context),
+    h("div", { class: "strip title" }, h("h1", null, data.id, state(data.state)), data.may_reset && resetOffsets(context, data.id, data.partitions.map((one) => one.topic))),
+    explanation(data, context),
     h("dl", { class: "facts" }, fact("lag", lag(data.lag, data.lag_ms)), fact("members", count(data.members.length)), fact("assignor", data.assignor || "–"), fact("epoch", count(data.epoch)),
-      fact("coordinator", h("a", { href: context.href("brokers", String(data.coordinator)) }, `broker ${data.coordinator}`))),
+      fact("coordinator", brokerLink(data.coordinator, context))),
     h("div", { class: "charts" }, chart("Lag in records", data.lag_chart, count, data.sample_ms, "lag"), chart("Lag in time", data.lag_ms_chart, span, data.sample_ms, "lag")),
     members(data, context),
     partitions(data, context),

@@ -28,6 +28,7 @@ export class Live {
       if (source.readyState === EventSource.CLOSED && this.source === source) {
         this.source = undefined;
         this.again = setTimeout(() => this.open(), AGAIN_AFTER_MS);
+        this.told("refused");
       }
     });
   }

@@ -1,8 +1,11 @@
 // Queues: their unfinished records, dead letters and settings.
 
+import { redrive } from "./actions.js";
 import { h } from "./dom.js";
 import { explanation, recordLink } from "./explain.js";
 import { count, many } from "./format.js";
+import { jobs, reloadJobs } from "./jobs.js";
+import { fact } from "./parts.js";
 import { filter } from "./racks.js";
 import { lag } from "./topics.js";
 
@@ -74,10 +77,9 @@ function settings(entries) {
 }
 
 export function renderOne(data, context) {
-  const fact = (name, ...value) => h("div", null, h("dt", null, name), h("dd", null, value));
   return [
-    h("h1", null, data.id),
-    explanation(data.explanation, context, "Oldest unfinished record"),
+    h("div", { class: "strip title" }, h("h1", null, data.id), data.may_change && data.dead_letter_topic !== "" && redrive(context, data.id, reloadJobs)),
+    explanation(data, context, "Oldest unfinished record"),
     h("dl", { class: "facts" },
       fact("unfinished", lag(data.lag, data.lag_ms)),
       fact("workers", count(data.workers)),
@@ -88,6 +90,7 @@ export function renderOne(data, context) {
       data.discarded > 0 && fact("discarded", count(data.discarded)),
       data.dropped > 0 && fact("dropped", count(data.dropped)),
       data.lost > 0 && fact("lost to retention", count(data.lost))),
+    jobs(data, context),
     partitions(data, context),
     settings(data.settings),
   ];

@@ -17,7 +17,7 @@ const STATE = {
 
 export function chip(topic, [number, role, state], context) {
   const words = `${topic} / ${number}: ${role}, ${STATE[state]}`;
-  return h("a", { class: `chip ${role} ${state}`, href: context.href("topics", topic), title: words, "aria-label": words },
+  return h(context ? "a" : "span", { class: `chip ${role} ${state}`, href: context?.href("topics", topic), role: !context && "img", title: words, "aria-label": words },
     number, SIGN[state] && h("i", null, SIGN[state]));
 }
 
@@ -53,7 +53,8 @@ function headline(data) {
   return h("section", { class: `headline ${kind}`, "aria-live": "polite" },
     h("h1", null, h("span", { class: "sign", "aria-hidden": "true" }, kind === "good" ? "✓" : kind === "warn" ? "!" : "✕"),
       sentence.charAt(0).toUpperCase() + sentence.slice(1)),
-    report.length > 0 && h("ul", { id: "report" }, report.map((text) => h("li", null, text))),
+    report.length > 0 && h("ul", { id: "report" }, report.map((text) => h("li", null, text,
+      /restore point|the store/.test(text) && [" ", h("a", { href: "#/backup" }, "Open the Backup page")]))),
     h("p", { id: "survives", class: health.survives ? "yes" : "no" },
       "Survives the loss of any one rack: ", h("b", null, health.survives ? "yes" : "no"),
       why.length > 0 && h("span", { class: "quiet" }, ` — ${why.join("; ")}`)));

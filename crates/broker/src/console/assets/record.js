@@ -13,26 +13,61 @@ export function stateBadge(record) {
   return record.state === "open" && h("span", { class: "badge warn", title: "The record's transaction is still open" }, "open");
 }
 
-// Without a decoded form, splits off a schema registry's prefix: a zero byte and a 32-bit schema ID. Only JSON after it is certain enough.
-function content(part) {
-  if (part.decoded) return { text: part.decoded.json, kind: "text", schema: part.decoded.schema_id };
-  const plain = { text: part.text ?? part.hex, kind: part.hex === undefined ? "text" : "hex" };
-  if (!plain.text.startsWith(part.hex === undefined ? "\0" : "00")) return plain;
-  const raw = part.hex === undefined ? new TextEncoder().encode(part.text) : Uint8Array.from(part.hex.match(/../g), (byte) => parseInt(byte, 16));
-  const text = new TextDecoder().decode(raw.subarray(5));
-  return /^(\{\s*"|\[\s*\{)/.test(text) ? { text, kind: "text", schema: new DataView(raw.buffer).getUint32(1) } : plain;
+export const FORMATS = [["", "automatic"], ["text", "text"], ["json", "JSON"], ["integer", "integer"], ["hex", "hex"]];
+const INTEGER_SIZES = [1, 2, 4, 8];
+
+const fromHex = (hex) => Uint8Array.from(hex.match(/../g) ?? [], (byte) => parseInt(byte, 16));
+
+/**
+ * The keys, in base64, that a format displays as this text.
+ * @type {(text: string, format: string) => string[]}
+ */
+export function keyForms(text, format) {
+  const digits = text.replace(/^0x|\s/g, "");
+  let forms = [new TextEncoder().encode(text)];
+  if (format === "hex") forms = /^([0-9a-f]{2})+$/i.test(digits) ? [fromHex(digits)] : [];
+  if (format === "integer") {
+    const fits = (size) => /^-?\d+$/.test(text.trim()) && BigInt.asIntN(8 * size, BigInt(text)) === BigInt(text);
+    forms = INTEGER_SIZES.filter(fits).map((size) => fromHex(BigInt.asUintN(8 * size, BigInt(text)).toString(16).padStart(2 * size, "0")));
+  }
+  if (forms.length === 0) throw new Error(format === "hex" ? "The key must be pairs of hexadecimal digits." : "The key must be a 64-bit integer.");
+  return forms.map((form) => btoa(String.fromCharCode(...form)));
+}
+
+/**
+ * @param {{ text?: string, hex?: string, size: number, cut: boolean, decoded?: any, decoding_error?: string }} part
+ * @param {string} format
+ * @returns {{ text: string, kind: "text" | "hex", schema?: number, isDecoded?: boolean, problem?: string }}
+ */
+function content(part, format) {
+  const raw = part.hex === undefined ? new TextEncoder().encode(part.text) : fromHex(part.hex);
+  const hex = { text: part.hex ?? Array.from(raw, (byte) => byte.toString(16).padStart(2, "0")).join(""), kind: "hex" };
+  if (format === "hex") return hex;
+  if (format === "text") return { text: new TextDecoder().decode(raw), kind: "text" };
+  if (format === "integer") {
+    if (!INTEGER_SIZES.includes(part.size)) return { ...hex, problem: "an integer has 1, 2, 4 or 8 bytes" };
+    return { text: String(BigInt.asIntN(8 * part.size, BigInt(`0x${hex.text}`))), kind: "text" };
+  }
+  const asText = (text) => ({ text: format === "json" ? indented(text) : text, kind: "text", problem: part.decoding_error });
+  if (part.decoded) return { ...asText(part.decoded.json), schema: part.decoded.schema_id, isDecoded: true };
+  // A schema registry's prefix is a zero byte and a 32-bit ID. Only JSON after it is certain enough.
+  const rest = raw[0] === 0 ? new TextDecoder().decode(raw.subarray(5)) : "";
+  if (/^(\{\s*"|\[\s*\{)/.test(rest)) return { ...asText(rest), schema: new DataView(raw.buffer).getUint32(1) };
+  const isText = part.text !== undefined && raw.every((byte) => byte >= 32 || [9, 10, 13, 27].includes(byte));
+  return isText ? asText(part.text) : { ...hex, problem: part.decoding_error };
 }
 
 const schemaBadge = (schema) => schema !== undefined && h("span", { class: "badge" }, `schema ${schema}`);
-const decodingError = (part) => part.decoding_error && h("div", { class: "quiet explanation" }, `Not decoded: ${part.decoding_error}`);
+const decodingError = (problem) => problem && h("div", { class: "quiet explanation" }, `Not decoded: ${problem}`);
 
-export function preview(part) {
+export function preview(part, format = "") {
   if (part === null) return h("span", { class: "null" }, "null");
-  const { text, kind, schema } = content(part);
+  const { text, kind, schema, isDecoded, problem } = content(part, format);
   const shown = part.text === undefined ? part.hex.length / 2 : new Blob([part.text]).size;
-  return [h("div", { class: "bytes" }, h("span", { class: kind }, text)), schemaBadge(schema),
-    (part.decoded ?? part).cut && h("span", { class: "badge" }, part.decoded ? "truncated" : `first ${bytes(shown)} of ${bytes(part.size)}`),
-    decodingError(part)];
+  return [h("div", { class: format === "json" ? "bytes whole" : "bytes" }, h("span", { class: kind }, text)), schemaBadge(schema),
+    kind === "hex" && format !== "hex" && h("span", { class: "badge" }, "hex"),
+    (isDecoded ? part.decoded : part).cut && h("span", { class: "badge" }, isDecoded ? "truncated" : `first ${bytes(shown)} of ${bytes(part.size)}`),
+    decodingError(problem)];
 }
 
 // Indents valid JSON token by token. Serializing the parsed value would round large numbers and drop duplicate keys.
@@ -48,22 +83,23 @@ export function indented(text) {
     if (token === "{" || token === "[") return token + newline(1);
     if (token === "}" || token === "]") return newline(-1) + token;
     if (token === ",") return token + newline(0);
+    if (token.startsWith('"')) return JSON.stringify(JSON.parse(token));
     return token === ":" ? ": " : token.trim();
   });
 }
 
-function section(name, part) {
+function section(name, part, format) {
   if (part === null) return h("section", null, h("h3", null, name), h("p", { class: "null" }, "null"));
-  const { text, kind, schema } = content(part);
+  const { text, kind, schema, isDecoded, problem } = content(part, format);
   return h("section", null,
-    h("h3", null, name, h("span", { class: "quiet" }, ` ${bytes(part.size)}${kind === "hex" ? ", not UTF-8" : ""}`), schemaBadge(schema)),
-    h("pre", { class: kind }, kind === "hex" ? text.replace(/(..)/g, "$1 ") : indented(text)),
-    decodingError(part),
-    part.decoded?.cut && h("p", { class: "quiet" }, "The JSON is truncated. Use timberline consume --decode for the full value."),
-    !part.decoded && part.cut && h("p", { class: "quiet" }, `Showing the first ${bytes(WHOLE_BYTES)} of ${bytes(part.size)}. Use the export or timberline consume for the full value.`));
+    h("h3", null, name, h("span", { class: "quiet" }, ` ${bytes(part.size)}${kind === "hex" ? ", in hex" : ""}`), schemaBadge(schema)),
+    h("pre", { class: kind }, kind === "hex" ? text.replace(/(..)/g, "$1 ") : format === "text" ? text : indented(text)),
+    decodingError(problem),
+    isDecoded && part.decoded.cut && h("p", { class: "quiet" }, "The JSON is truncated. Use timberline consume --decode for the full value."),
+    !isDecoded && part.cut && h("p", { class: "quiet" }, `Showing the first ${bytes(WHOLE_BYTES)} of ${bytes(part.size)}. Use the export or timberline consume for the full value.`));
 }
 
-export async function openRecord(topic, row, context) {
+export async function openRecord(topic, row, formats, context) {
   const dialog = h("dialog", { class: "record", "aria-label": `Record ${row.partition} / ${row.offset}` });
   const fill = (record, ...body) => show(dialog, h("h2", null, `${topic} ${row.partition} / ${count(row.offset)}`, stateBadge(record)), body,
     h("form", { method: "dialog", key: "close" }, h("button", { autofocus: true }, "Close")));
@@ -76,8 +112,8 @@ export async function openRecord(topic, row, context) {
     const found = await context.get(`${recordsPath(topic)}?partition=${row.partition}&offset=${row.offset}&limit=1&bytes=${WHOLE_BYTES}`);
     const record = found.records[0];
     if (record?.offset !== row.offset) throw new Error("the record no longer exists");
-    fill(record, h("p", { class: "quiet" }, moment(record.timestamp_ms, true)), section("Key", record.key), section("Value", record.value),
-      record.headers_count > 0 && h("section", null, h("h3", null, many(record.headers_count, "header")),
+    fill(record, h("p", { class: "quiet" }, moment(record.timestamp_ms, true)), section("Key", record.key, formats.key), section("Value", record.value, formats.value),
+      record.headers_count > 0 && h("section", null, h("h3", null, record.headers.length < record.headers_count && `The first ${record.headers.length} of `, many(record.headers_count, "header")),
         h("dl", { class: "headers" }, record.headers.map(([key, value]) => [h("dt", null, preview(key)), h("dd", null, preview(value))]))));
   } catch (error) {
     fill(row, h("p", { class: "notice bad" }, error.message));

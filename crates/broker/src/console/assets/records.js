@@ -2,22 +2,21 @@
 
 import { h, show } from "./dom.js";
 import { many, moment } from "./format.js";
-import { openRecord, preview, recordsPath, stateBadge } from "./record.js";
-import { Scan } from "./search.js";
+import { Pager } from "./pager.js";
+import { label, notices, select } from "./parts.js";
+import { FORMATS, keyForms, openRecord, preview, recordsPath, stateBadge } from "./record.js";
+import { sortable } from "./table.js";
 
 const FOLLOW_INTERVAL_MS = 1000;
 
-const label = (text, field) => h("label", null, h("span", null, text), field);
-const option = (value, text) => h("option", { value }, text);
-
-function table(topic, records, context) {
+function table(topic, records, formats, context) {
   return h("table", { class: "stack records" },
     h("thead", null, h("tr", null, ["partition / offset", "time", "key", "value"].map((name) => h("th", { scope: "col" }, name)))),
     h("tbody", null, records.map((row) => h("tr", { key: `${row.partition}/${row.offset}`, class: row.state },
-      h("th", { scope: "row" }, h("button", { class: "link", onclick: () => openRecord(topic, row, context) }, `${row.partition} / ${row.offset}`), stateBadge(row)),
+      h("th", { scope: "row" }, h("button", { class: "link", onclick: () => openRecord(topic, row, formats, context) }, `${row.partition} / ${row.offset}`), stateBadge(row)),
       h("td", { "data-label": "time" }, h("time", null, moment(row.timestamp_ms, true))),
-      h("td", { "data-label": "key" }, preview(row.key)),
-      h("td", { "data-label": "value" }, preview(row.value))))));
+      h("td", { "data-label": "key" }, preview(row.key, formats.key)),
+      h("td", { "data-label": "value" }, preview(row.value, formats.value))))));
 }
 
 // Saves whole records in log order. Aborted and open ones are omitted, because producing the file would commit them.
@@ -25,48 +24,111 @@ async function download(topic, records, context, signal) {
   const committed = records.filter((row) => row.state === "committed").sort((a, b) => a.partition - b.partition || a.offset - b.offset);
   const lines = [];
   for (const { partition, offset } of committed) {
-    lines.push(JSON.stringify(await context.get(`${recordsPath(topic)}/${partition}/${offset}`, signal)), "\n");
+    try {
+      lines.push(`${JSON.stringify(await context.get(`${recordsPath(topic)}/${partition}/${offset}`, signal))}\n`);
+    } catch (error) {
+      if (error.reason !== "OFFSET_OUT_OF_RANGE") throw error;
+    }
   }
   const href = URL.createObjectURL(new Blob(lines, { type: "application/x-ndjson" }));
   h("a", { href, download: `${topic}.jsonl` }).click();
   setTimeout(() => URL.revokeObjectURL(href), 60_000);
   const omitted = records.length - committed.length;
-  return `Exported ${many(committed.length, "record")}${omitted > 0 ? `; omitted ${omitted} from aborted or open transactions` : ""}.`;
+  const deleted = lines.length < committed.length ? `; ${committed.length - lines.length} no longer in the log` : "";
+  return `Exported ${many(lines.length, "record")}${deleted}${omitted > 0 ? `; omitted ${omitted} from aborted or open transactions` : ""}.`;
+}
+
+/** @param {number} ms */
+const localTime = (ms) => moment(ms).replace(" ", "T");
+
+/**
+ * The search form, whose state is also in the URL.
+ * @param {number[]} numbers
+ * @param {import("./parts.js").Context} context
+ */
+function searchForm(numbers, context) {
+  const search = (name, placeholder) => h("input", { type: "search", name, placeholder, maxlength: 1000, autocomplete: "off", "data-filter": name === "value" });
+  const fields = {
+    value: search("value", "contains  ( / )"),
+    where: search("where", "customer.id = 7 && cents > 100"),
+    key: search("key", ""),
+    match: select("match", [["", "contains"], ["exact", "equals"]]),
+    header: search("header", "name=text"),
+    partition: select("partition", [["", "all"], ...numbers.map((number) => [number, number])]),
+    show: select("from", [["tail", "newest"], ["start", "from beginning"], ["offset", "from offset"], ["time", "from time"]]),
+    at: h("input", { name: "offset", type: "number", min: 0, placeholder: 0, "aria-label": "offset" }),
+    limit: select("limit", [[50, 50], [10, 10], [200, 200]]),
+    keys: select("keys", FORMATS),
+    values: select("values", FORMATS),
+  };
+  fields.key.setAttribute("aria-label", "key");
+  const time = h("input", { name: "time", type: "datetime-local", step: 1, "aria-label": "local time" });
+  const follow = h("input", { type: "checkbox", name: "follow", checked: context.query.has("follow") });
+  const defaults = Object.entries(fields).map(([name, field]) => [name, field.value]);
+  for (const [name, initial] of defaults) {
+    fields[name].value = context.query.get(name) ?? initial;
+    if (fields[name].selectedIndex < 0) fields[name].value = initial;
+  }
+  if (context.query.has("offset")) [fields.show.value, fields.at.value] = ["offset", context.query.get("offset")];
+  time.value = localTime(Number(context.query.get("time_ms") ?? Date.now() - 900_000));
+
+  const update = () => {
+    const from = fields.show.value;
+    [fields.at.hidden, time.hidden, time.required] = [from !== "offset", from !== "time", from === "time"];
+    if (from === "offset" && fields.partition.value === "") fields.partition.value = "0";
+    if (from !== "tail") follow.checked = false;
+  };
+  fields.show.onchange = fields.partition.onchange = update;
+  update();
+  const timeMs = () => new Date(time.value).getTime();
+  return {
+    fields,
+    follow,
+    update,
+    formats: () => ({ key: fields.keys.value, value: fields.values.value }),
+    remember: () => context.remember({
+      ...Object.fromEntries(defaults.map(([name, initial]) => [name, fields[name].value !== initial && fields[name].value])),
+      time_ms: !time.hidden && timeMs(),
+      follow: follow.checked,
+      offset: false,
+    }),
+    pager() {
+      const { key, ...filters } = Object.fromEntries(["key", "value", "where", "header"].map((name) => [name, fields[name].value]).filter(([, text]) => text !== ""));
+      const isExact = fields.match.value === "exact" || ["integer", "hex"].includes(fields.keys.value);
+      if (key !== undefined && isExact) [filters.key_base64, fields.match.value] = [keyForms(key, fields.keys.value).join(","), "exact"];
+      else if (key !== undefined) filters.key = key;
+      const start = { start: { start: true }, offset: { partition: fields.partition.value, offset: fields.at.value || 0 }, time: { time_ms: timeMs() } }[fields.show.value];
+      return new Pager(fields.partition.value === "" ? numbers : [Number(fields.partition.value)], start, filters);
+    },
+    rows: [
+      h("div", { class: "strip" }, label("value", fields.value), label("fields", fields.where), h("span", { class: "pair" }, label("key", fields.match), fields.key), label("header", fields.header)),
+      h("div", { class: "strip" }, label("partition", fields.partition), label("show", fields.show), fields.at, time, label("at most", fields.limit),
+        label("keys", fields.keys), label("values", fields.values), h("label", { class: "check" }, follow, " follow")),
+    ],
+  };
+}
+
+/** @param {Pager} pager */
+function progress({ scanned, pending, errors, isBackward }) {
+  const finished = errors.length > 0 ? `${many(errors.length, "partition")} could not be read` : `reached the ${isBackward ? "beginning" : "end"}`;
+  return `Scanned ${many(scanned, "record")}; ${pending.length === 0 ? finished : `more in ${many(pending.length, "partition")}`}.`;
 }
 
 export function browser(data, context) {
   const topic = data.name;
+  const form = searchForm([...Array(data.partitions_count).keys()], context);
+  const { fields, follow } = form;
   const result = h("div", { class: "result", "aria-live": "off" });
   const status = h("span", { class: "quiet", role: "status" });
-  const numbers = [...Array(data.partitions_count).keys()];
-  const partition = h("select", { name: "partition" }, option("", "all"), numbers.map((number) => option(number, number)));
-  const from = h("select", { name: "from" }, option("tail", "newest"), option("start", "from beginning"), option("offset", "from offset"), option("time", "from time"));
-  const offset = h("input", { name: "offset", type: "number", min: 0, value: 0, "aria-label": "offset" });
-  const time = h("input", { name: "time", type: "datetime-local", step: 1, "aria-label": "time" });
-  const limit = h("select", { name: "limit" }, [10, 50, 200].map((size) => h("option", { value: size, selected: size === 50 }, size)));
-  const follow = h("input", { type: "checkbox", name: "follow" });
-  const filters = [["key", "contains"], ["value", "contains"], ["header", "name=text"]].map(([name, placeholder]) =>
-    h("input", { type: "search", name, placeholder, maxlength: 1000, autocomplete: "off" }));
+  const submit = h("button", null, "Show");
   const [more, stop, save] = [["more", "Continue"], ["stop", "Stop"], ["export", "Export JSON lines"]].map(([name, text]) =>
     h("button", { type: "button", name, hidden: true }, text));
+  const below = h("button", { hidden: true }, "Next page");
   let records = [];
-  let scan, controller, timer;
+  let pager, controller, timer;
 
-  const filled = () => Object.fromEntries(filters.filter((input) => input.value !== "").map((input) => [input.name, input.value]));
-  const updateFields = () => {
-    offset.hidden = from.value !== "offset";
-    time.hidden = from.value !== "time";
-    if (from.value === "offset" && partition.value === "") partition.value = "0";
-    if (from.value === "time" && time.value === "") {
-      time.value = new Date(Date.now() - 900_000 - new Date().getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
-    }
-    if (from.value !== "tail") follow.checked = false;
-  };
-  const display = (found, errors) => {
-    records = found;
-    show(result, errors.slice(0, 5).map((text) => h("p", { class: "notice warn" }, text)),
-      records.length === 0 ? h("p", { class: "quiet" }, "No records found.") : table(topic, records, context));
-  };
+  const display = () => show(result, notices("warn", pager?.errors ?? []),
+    records.length === 0 ? h("p", { class: "quiet" }, "No records on this page.") : sortable(h("div", null, table(topic, records, form.formats(), context))));
 
   // Runs one task at a time. The task returns the status text.
   const run = async (task) => {
@@ -77,73 +139,68 @@ export function browser(data, context) {
       if (!result.isConnected) controller.abort();
       return context.get(`${recordsPath(topic)}?${new URLSearchParams(query)}`, signal);
     };
-    [stop.hidden, more.hidden] = [follow.checked, true];
+    [stop.hidden, more.ariaDisabled] = [follow.checked, "true"];
     const outcome = await task(get, signal).catch((error) => (signal.aborted ? `Stopped. ${status.textContent}` : h("b", { class: "bad" }, error.message)));
     if (signal !== controller.signal) return;
     show(status, outcome);
-    [stop.hidden, more.hidden, save.hidden] = [true, !scan?.pending.length, records.length === 0];
+    const focused = document.activeElement;
+    [stop.hidden, more.hidden, more.ariaDisabled, save.hidden] = [true, !pager?.pending.length || follow.checked, null, records.length === 0];
+    below.hidden = more.hidden;
+    if (focused.hidden) submit.focus();
     if (follow.checked && result.isConnected) timer = setTimeout(load, FOLLOW_INTERVAL_MS);
   };
-  const list = (position) => async (get) => {
-    const found = await get({ ...position, ...filled(), ...(partition.value !== "" && { partition: partition.value }), limit: limit.value });
-    display(found.records, found.partitions.filter((range) => range.error).map((range) => `Partition ${range.partition}: ${range.error}`));
-    const isPartial = partition.value === "" && found.partitions.length < found.partitions_count;
-    return [isPartial && `Showing the first ${found.partitions.length} of ${found.partitions_count} partitions. `,
-      Object.keys(filled()).length > 0 && `Searched the newest ${many(found.scanned, "record")}.`];
-  };
-  const search = async (get, signal) => {
-    const progress = () => `Scanned ${many(scan.scanned, "record")}; ${scan.pending.length === 0 ? "reached the end" : `${many(scan.pending.length, "partition")} unfinished`}.`;
-    show(status, progress());
-    await scan.run(get, Number(limit.value), signal, (found) => {
-      display(found, scan.errors);
-      show(status, progress());
-    });
-    return progress();
+  const nextPage = async (get) => {
+    const current = (pager ??= form.pager());
+    const isFollowing = follow.checked;
+    if (!isFollowing) show(status, progress(current));
+    await current.next(get, Number(fields.limit.value), (page) => {
+      records = page;
+      if (isFollowing) return;
+      display();
+      show(status, progress(current));
+    }, isFollowing ? FOLLOW_INTERVAL_MS : undefined);
+    display();
+    return isFollowing ? `Showing at most the newest ${fields.limit.value} records each second; faster writes are skipped.` : progress(current);
   };
   function load() {
-    const position = { tail: { tail: limit.value }, start: { start: true }, offset: { offset: offset.value || 0 }, time: { time_ms: new Date(time.value).getTime() || 0 } }[from.value];
-    const isList = from.value === "tail" || (partition.value === "" && Object.keys(filled()).length === 0);
-    scan = isList ? undefined : new Scan(partition.value === "" ? numbers : [partition.value], position, filled());
+    pager = undefined;
     if (!follow.checked) {
       records = [];
       show(result);
     }
-    return run(isList ? list(position) : search);
+    return run(nextPage);
   }
-
-  from.onchange = partition.onchange = updateFields;
-  follow.onchange = () => {
-    if (follow.checked) from.value = "tail";
-    updateFields();
+  const search = (event) => {
+    event.preventDefault();
+    if (follow.checked) fields.show.value = "tail";
+    form.update();
     load();
+    form.remember();
   };
-  for (const input of filters) {
-    // A search covers the whole topic unless the user narrows it.
-    input.oninput = () => {
-      if (from.value === "tail" && !follow.checked) from.value = "start";
-    };
-  }
-  more.onclick = () => run(search);
+
+  follow.onchange = search;
+  fields.keys.onchange = fields.values.onchange = () => {
+    context.remember({ keys: fields.keys.value, values: fields.values.value });
+    display();
+  };
+  more.onclick = () => more.ariaDisabled || run(nextPage);
+  below.onclick = () => {
+    more.focus();
+    more.click();
+  };
   stop.onclick = () => controller.abort();
   save.onclick = () => run((_, signal) => download(topic, records, context, signal));
 
-  const isLinked = context.query.has("offset");
-  if (isLinked) [from.value, partition.value, offset.value] = ["offset", context.query.get("partition"), context.query.get("offset")];
-  updateFields();
   // Each live update builds a new browser, but only the first is added to the page.
   queueMicrotask(async () => {
     if (!result.isConnected) return;
     await load();
-    const linked = isLinked && result.isConnected && records.find((row) => row.state !== "aborted");
-    if (!linked) return;
-    result.scrollIntoView();
-    openRecord(topic, linked, context);
+    const linked = context.query.has("offset") && result.isConnected && records.find((row) => row.state !== "aborted");
+    if (linked) openRecord(topic, linked, form.formats(), context);
   });
-  return h("section", { key: "records", keep: true, class: "browser" },
-    h("h2", null, "Records"),
-    h("form", { onsubmit: (event) => { event.preventDefault(); load(); } },
-      h("div", { class: "strip" }, label("partition", partition), label("show", from), offset, time, label("at most", limit), h("label", { class: "check" }, follow, " follow")),
-      h("div", { class: "strip" }, filters.map((input) => label(input.name, input))),
-      h("div", { class: "strip" }, h("button", null, "Show"), more, stop, save, status)),
-    result);
+  const skip = () => document.getElementById("details").focus();
+  return h("section", { key: `records ${data.id} ${data.partitions_count}`, keep: true, class: "browser" },
+    h("div", { class: "strip title" }, h("h2", null, "Records"), h("button", { class: "link", onclick: skip }, "Skip to the details")),
+    h("form", { onsubmit: search }, form.rows, h("div", { class: "strip" }, submit, more, stop, save, status)),
+    result, h("p", null, below));
 }

@@ -75,7 +75,7 @@ function rows(events, context) {
   const width = Math.max(Math.max(...events.map((one) => one.at_ms)) - first, 1);
   const percent = (ms) => `${((ms / width) * 100).toFixed(2)}%`;
   return h("table", { class: "gantt stack" },
-    h("thead", null, h("tr", null, ["time", "what", "reason", "unavailable", ""].map((name) => h("th", { scope: "col" }, name)))),
+    h("thead", null, h("tr", null, ["time", "what", "reason", "unavailable", "course"].map((name) => h("th", { scope: "col" }, name)))),
     h("tbody", null, events.slice(0, ROWS_MAX).map((event) => {
       const ms = event.kind === "elected" ? event.unavailable_ms : null;
       const bar = ms === null

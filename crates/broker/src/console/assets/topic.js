@@ -1,21 +1,25 @@
 // One topic: its partitions against the brokers, its records, its groups, its configuration.
 
+import { configureTopic, deleteTopic } from "./actions.js";
 import { chart } from "./chart.js";
 import { h } from "./dom.js";
 import { bytes, count, many, rack, rate } from "./format.js";
+import { brokerLink, fact } from "./parts.js";
 import { form } from "./produce.js";
 import { browser } from "./records.js";
 import { chip } from "./racks.js";
 import { lag } from "./topics.js";
 
 export const title = (name) => name;
+// The other parameters in the URL belong to the record browser.
+export const parameters = ["from"];
 
-function cell(topic, row, column, context) {
+function cell(topic, row, column) {
   const replica = row.replicas.find((one) => one.broker === column.id);
   const label = `broker ${column.id}`;
   if (!replica) return h("td", { "data-label": label, class: "none" }, "·");
   return h("td", { "data-label": label },
-    chip(topic, [row.partition, replica.role, replica.state], context), " ",
+    chip(topic, [row.partition, replica.role, replica.state]), " ",
     h("span", { class: "number" }, count(replica.end)),
     replica.behind > 0 && h("span", { class: "behind" }, ` −${count(replica.behind)}`),
     replica.damaged !== undefined && h("span", { class: "badge bad" }, "damaged"));
@@ -32,12 +36,12 @@ function matrix(data, context) {
   return h("section", null,
     h("h2", null, "Partitions"),
     h("div", { class: "wide" }, h("table", { class: "stack matrix" },
-      h("thead", null, h("tr", null, h("th", { scope: "col" }, ""), data.brokers.map((one) =>
-        h("th", { scope: "col" }, h("a", { href: context.href("brokers", String(one.id)) }, `broker ${one.id}`), h("span", { class: "quiet" }, ` ${rack(one.rack)}`), !one.live && h("b", { class: "bad" }, " ×"))),
+      h("thead", null, h("tr", null, h("th", { scope: "col" }, "partition"), data.brokers.map((one) =>
+        h("th", { scope: "col" }, brokerLink(one.id, context), h("span", { class: "quiet" }, ` ${rack(one.rack)}`), !one.live && h("b", { class: "bad" }, " ×"))),
       columns.map((name) => h("th", { scope: "col" }, name)))),
       h("tbody", null, data.partitions.map((row) => h("tr", { key: row.partition },
         h("th", { scope: "row" }, row.partition),
-        data.brokers.map((column) => cell(data.name, row, column, context)),
+        data.brokers.map((column) => cell(data.name, row, column)),
         h("td", { "data-label": "offsets" }, row.end === null ? "–" : `${count(row.start)} to ${count(row.end)}`),
         h("td", { "data-label": "size" }, bytes(row.bytes)),
         compacted && h("td", { "data-label": "dirty" }, bytes(row.dirty_bytes)),
@@ -52,32 +56,36 @@ function matrix(data, context) {
       data.from > 0 && page(Math.max(data.from - 100, 0), "before"), last < data.partitions_count && page(last, "further")));
 }
 
-export function settings(entries, name) {
+export function settings(entries, name, edit) {
   if (entries.length === 0) return h("p", { class: "quiet", key: "settings" }, `The configuration of ${name} is not shown; that requires the describe-configs permission.`);
   const changed = entries.filter((one) => one.changed);
   const row = (one) => h("tr", { key: one.key, class: one.changed ? "changed" : "" },
     h("th", { scope: "row" }, h("code", null, one.key)), h("td", { "data-label": "value" }, h("code", null, one.value), one.changed && h("span", { class: "badge" }, "set")),
-    h("td", { "data-label": "description", class: "quiet" }, one.documentation));
+    h("td", { "data-label": "description", class: "quiet" }, one.documentation), edit && h("td", null, edit(one)));
   return h("details", { class: "section", key: "settings" },
     h("summary", null, h("h2", null, "Configuration"), h("span", { class: "quiet" }, changed.length === 0 ? `no overrides for ${name}` : `${many(changed.length, "key")} set`)),
     h("table", { class: "stack" }, h("tbody", null, changed.map(row), entries.filter((one) => !one.changed).map(row))));
 }
 
 export function render(data, context) {
+  const { name, internal, queues } = data;
+  const mayConfigure = data.may_configure && !internal;
+  const queueLinks = queues?.map((id, at) => [at > 0 && ", ", h("a", { href: context.href("queues", id) }, id)]);
   return [
-    h("h1", null, data.name, data.internal && h("span", { class: "badge quiet" }, "internal"), isCompacted(data) && h("span", { class: "badge quiet" }, "compacted")),
-    h("dl", { class: "facts" },
-      h("div", null, h("dt", null, "partitions"), h("dd", null, count(data.partitions_count))),
-      h("div", null, h("dt", null, "offsets"), h("dd", null, count(data.records))),
-      h("div", null, h("dt", null, "records / s"), h("dd", null, rate(data.rate))),
-      h("div", null, h("dt", null, "id"), h("dd", { class: "id" }, data.id))),
-    chart("Records per second", data.rate_chart, rate, data.sample_ms),
-    matrix(data, context),
-    h("section", null, h("h2", null, "Groups"),
-      data.groups.length === 0 ? h("p", { class: "quiet" }, "No sampled group has committed offsets for this topic.")
-        : h("ul", { class: "plain" }, data.groups.map((one) => h("li", { key: one.group }, h("a", { href: context.href("groups", one.group) }, one.group), " ", lag(one.lag, one.lag_ms))))),
-    browser(data, context),
+    h("div", { class: "strip title" },
+      h("h1", null, name, internal && h("span", { class: "badge quiet" }, "internal"), isCompacted(data) && h("span", { class: "badge quiet" }, "compacted")),
+      context.visitor.sees_cluster && h("a", { href: `${context.href("access")}?${new URLSearchParams({ topic: name })}` }, "Who can read it?"),
+      mayConfigure && configureTopic(context, name), data.may_delete && !internal && deleteTopic(context, name)),
+    h("dl", { class: "facts" }, fact("partitions", count(data.partitions_count)), fact("offsets", count(data.records)), fact("size", bytes(data.bytes)),
+      fact("records / s", rate(data.rate)), queues?.length !== 0 && fact("queues", queueLinks ?? "unknown")),
+    data.may_read ? browser(data, context) : h("p", { class: "notice" }, "The records are not shown; that requires the read permission."),
+    h("dl", { class: "facts", id: "details", tabindex: -1 }, fact("id", h("span", { class: "id" }, data.id))),
     data.write && form(data, context),
-    settings(data.config, "this topic"),
+    chart("Records per second", data.rate_chart, rate, data.sample_ms),
+    h("section", null, h("h2", null, "Groups"),
+      data.groups.length === 0 ? h("p", { class: "quiet" }, "No sampled group that you may see has committed offsets for this topic.")
+        : h("ul", { class: "plain" }, data.groups.map((one) => h("li", { key: one.group }, h("a", { href: context.href("groups", one.group) }, one.group), " ", lag(one.lag, one.lag_ms))))),
+    settings(data.config, "this topic", mayConfigure && ((one) => configureTopic(context, name, "Edit", `${one.key}=${one.value}`))),
+    matrix(data, context),
   ];
 }

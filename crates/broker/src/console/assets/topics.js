@@ -1,5 +1,6 @@
 // All topics: how fast they grow, and who is highest lag.
 
+import { createTopic } from "./actions.js";
 import { spark } from "./chart.js";
 import { h } from "./dom.js";
 import { bytes, count, many, rate, span } from "./format.js";
@@ -9,7 +10,7 @@ export const title = () => "Topics";
 
 export function lag(records, ms) {
   if (records === null || records === undefined) return "–";
-  if (records === 0) return h("span", { class: "quiet" }, "none");
+  if (records === 0) return h("span", { class: "lag quiet" }, "none");
   return h("span", { class: ms >= 300_000 ? "lag bad" : ms >= 60_000 ? "lag warn" : "lag" }, `${count(records)} · ${span(ms)}`);
 }
 
@@ -23,13 +24,13 @@ function trouble(topic) {
 export function render(data, context) {
   const cell = (label, ...content) => h("td", { "data-label": label }, content);
   return [
-    h("h1", null, "Topics"),
+    h("div", { class: "strip title" }, h("h1", null, "Topics"), createTopic(context)),
     h("div", { class: "strip" },
       h("label", { class: "check" }, h("input", { type: "checkbox", key: "internal", keep: true, checked: context.query.get("internal") === "true",
         onchange: (event) => context.set({ internal: event.target.checked }) }), " internal topics"),
       filter(context, "topics")),
     data.topics.length < data.found && h("p", { class: "quiet" }, `${count(data.topics.length)} of ${many(data.found, "topic")} are shown; use the filter to find others.`),
-    data.topics.length === 0 ? h("p", { class: "quiet" }, data.count === 0 ? "There is no topic yet: `timberline topic create NAME`." : "No topics match the filter.")
+    data.topics.length === 0 ? h("p", { class: "quiet" }, data.count === 0 ? "There are no topics that you may see." : "No topics match the filter.")
       : h("table", { class: "stack" },
         h("thead", null, h("tr", null, ["topic", "partitions", "offsets", "size", "records / s", "last minutes", "groups", "highest lag"].map((name) => h("th", { scope: "col" }, name)))),
         h("tbody", null, data.topics.map((topic) => h("tr", { key: topic.name, class: topic.internal ? "quiet" : "" },

@@ -3,6 +3,7 @@
 import { h } from "./dom.js";
 import { count, many, span } from "./format.js";
 import { ranges } from "./groups.js";
+import { brokerLink } from "./parts.js";
 import { filter } from "./racks.js";
 
 export const title = () => "Transactions";
@@ -25,6 +26,6 @@ export function render(data, context) {
           cell("for", age(one.age_ms)),
           cell("timeout", span(one.timeout_ms)),
           cell("writes to", one.topics.map((written) => h("div", null, h("a", { href: context.href("topics", written.topic) }, written.topic), ` ${ranges(written.partitions)}`))),
-          cell("coordinator", h("a", { href: context.href("brokers", String(one.coordinator)) }, `broker ${one.coordinator}`)))))),
+          cell("coordinator", brokerLink(one.coordinator, context)))))),
   ];
 }

@@ -320,10 +320,10 @@ async fn every_http_route_that_changes_something_is_audited() {
         "put(",
         "delete(",
     ];
-    // The other route produces a record.
+    // One produces a record. The browser test checks the audit lines of `actions`.
     assert_eq!(
         changing.map(|text| routes.matches(text).count()),
-        [2, 0, 0, 0, 0, 0, 0]
+        [3, 0, 0, 0, 0, 0, 0]
     );
     let mut audited = Audited::start().await;
     let address = audited.broker.broker().http_addr();

@@ -548,8 +548,8 @@ sections! {
     console: ConsoleSection {
         /// Serve the console at /console/.
         enabled: bool = true;
-        /// Allow the console to produce records and drain brokers. Without access control, anyone
-        /// who reaches the HTTP listener can then do so.
+        /// Allow the console to produce records, and to change topics, groups, queues, restore points
+        /// and brokers. Without access control, anyone who reaches the HTTP listener can then do so.
         write: bool = false;
         /// Host names that the console accepts in addition to IP addresses, `localhost` and this
         /// host's name.

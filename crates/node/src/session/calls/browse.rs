@@ -1,19 +1,23 @@
 //! The leader's side of the record browser: a bounded scan that filters records, truncates them
 //! and marks those of aborted and open transactions.
 
+mod fields;
+mod filter;
+
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use memchr::memmem;
+
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 use timberline_proto::internal::console_browse_request::From;
-use timberline_record::{Batch, BatchHeader, Header, Limits, Record};
+use timberline_record::{Batch, BatchHeader, Limits, Record};
 use timberline_storage::{OffsetBounds, RaftLog, remove_aborted};
 use timberline_tier::History;
 
+use self::filter::Filter;
 use crate::base::api_errors;
 use crate::registry::Decoder;
 use crate::replication::partition::Partition;
@@ -41,6 +45,7 @@ pub(super) async fn browse(
     let ends = partition.authoritative_ends()?;
     let decoder = Box::pin(session.node.registry.decoder(Arc::new(session.clone()))).await;
     let mut scan = Scan {
+        filter: Filter::new(&request)?,
         decoder,
         history: session.node.replicas.tier.lookups().history(&partition),
         partition,
@@ -53,6 +58,7 @@ pub(super) async fn browse(
 }
 
 struct Scan {
+    filter: Filter,
     decoder: Option<Decoder>,
     history: History,
     partition: Arc<Partition>,
@@ -64,9 +70,24 @@ struct Scan {
 
 impl Scan {
     fn run(&mut self, ends: OffsetBounds) -> Result<pb::ConsoleBrowseResponse, ApiError> {
-        let mut from = start_offset(&self.partition.log, &self.history, ends, self.request.from)?;
-        let (end, limit) = (ends.high_watermark, self.request.records.max(0) as usize);
-        let (mut records, next_offset) = self.read(from, end, limit, false)?;
+        let (mut window, limit) = (ends, self.request.records.max(0) as usize);
+        if let Some(before) = self.request.before_offset {
+            window.high_watermark = before.max(ends.log_start).min(ends.high_watermark);
+        }
+        let end = window.high_watermark;
+        let mut from = start_offset(
+            &self.partition.log,
+            &self.history,
+            window,
+            self.request.from,
+        )?;
+        let (mut records, mut next_offset) = self.read(from, end, limit, false)?;
+        // A page that stops short of its end would leave a gap before the following one.
+        while self.request.before_offset.is_some() && next_offset < end && end - from > 1 {
+            from = end - ((next_offset - from) / 2).max(1);
+            (self.started, self.bytes, self.scanned) = (Instant::now(), 0, 0);
+            (records, next_offset) = self.read(from, end, limit, false)?;
+        }
         if let Some(From::Tail(count)) = self.request.from {
             // Not every offset is a matching record, so look further back in growing steps.
             let count = limit.min(count.max(0) as usize);
@@ -77,16 +98,22 @@ impl Scan {
                     Ok((older, next)) if next >= to => records = [older, records].concat(),
                     // An incomplete step is discarded, so that the result has no hole.
                     _ => {
-                        self.scanned = scanned;
+                        (from, self.scanned) = (to, scanned);
                         break;
                     }
                 }
+            }
+            if records.len() >= count
+                && let Some(first) = records.first()
+            {
+                from = first.offset;
             }
         }
         Ok(pb::ConsoleBrowseResponse {
             records,
             next_offset,
-            high_watermark: end,
+            first_offset: Some(from),
+            high_watermark: ends.high_watermark,
             log_start_offset: ends.log_start,
             scanned: Some(self.scanned),
         })
@@ -162,7 +189,7 @@ impl Scan {
                     self.scanned += 1;
                     let decoded = (self.decoder.as_ref())
                         .map_or([None, None], |decoder| decoder.decode(&record));
-                    if self.matches(&record, &decoded) {
+                    if self.filter.matches(&record, &decoded) {
                         let record = truncate_record(
                             record,
                             decoded,
@@ -179,30 +206,6 @@ impl Scan {
             }
         }
         Ok((found, cursor.offset().min(to)))
-    }
-
-    fn matches(&self, record: &Record, [key, value]: &Decoded) -> bool {
-        let contains = |bytes: Option<&Bytes>, text: &str| {
-            text.is_empty()
-                || bytes.is_some_and(|bytes| memmem::find(bytes, text.as_bytes()).is_some())
-        };
-        let wanted = &self.request.header_contains;
-        let is_wanted = |header: &Header| {
-            let value = header.value.as_ref();
-            let is_pair = wanted
-                .split_once('=')
-                .is_some_and(|(name, text)| header.key == name && contains(value, text));
-            is_pair || contains(Some(&header.key), wanted) || contains(value, wanted)
-        };
-        let shows = |bytes: &Option<Bytes>, decoded: &Option<pb::ConsoleDecoded>, text: &str| {
-            contains(bytes.as_ref(), text)
-                || decoded
-                    .as_ref()
-                    .is_some_and(|decoded| decoded.json.contains(text))
-        };
-        shows(&record.key, key, &self.request.key_contains)
-            && shows(&record.value, value, &self.request.value_contains)
-            && (wanted.is_empty() || record.headers.iter().any(is_wanted))
     }
 }
 

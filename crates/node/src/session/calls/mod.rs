@@ -234,7 +234,7 @@ calls! {
     "AlterRegistry" change Audited Alter Cluster, v1::AlterRegistryRequest => v1::AlterRegistryResponse, registry::alter;
     // Console queries, local or from other brokers.
     "internal.Console.Status" local Reads Describe Cluster, pb::ConsoleStatusRequest => pb::ConsoleStatusResponse, console::status;
-    "internal.Console.Replicas" local Reads Describe Cluster, pb::ConsoleReplicasRequest => pb::ConsoleReplicasResponse, console::replicas;
-    "internal.Console.Browse" local Reads Describe Cluster, pb::ConsoleBrowseRequest => pb::ConsoleBrowseResponse, browse::browse;
+    "internal.Console.Replicas" local Reads Describe Visible, pb::ConsoleReplicasRequest => pb::ConsoleReplicasResponse, console::replicas;
+    "internal.Console.Browse" local Reads Describe Visible, pb::ConsoleBrowseRequest => pb::ConsoleBrowseResponse, browse::browse;
     "internal.Console.RecordPart" local Reads Read Named(q.fetch.as_ref().and_then(|fetch| fetch.topic.as_ref())), pb::RecordPartRequest => pb::RecordPartResponse, fetch_once::record_part;
 }

@@ -452,3 +452,28 @@ pub(in crate::session::calls) async fn redrive_selection(
     plan::check_queue_operations_enabled(&session.node.metadata.table(), "a selective redrive")?;
     redrive_alone(session, &request.group_id, selection).await
 }
+
+impl Session {
+    /// See [`crate::Overview::predict_redrive`].
+    pub(in crate::session) async fn predict_redrive(
+        &self,
+        selection: RedriveSelectionRequest,
+    ) -> Result<RedriveQueueResponse, ApiError> {
+        let request = selection.redrive.clone().unwrap_or_default();
+        self.allow(Operation::Read, crate::Resource::Group(&request.group_id))?;
+        let mut page = read_page(self, &request, &selection).await?;
+        let (missing, _) = reopen_all(self, &page.queue, &page.selected, true).await?;
+        let republished = page
+            .replace_missing(self, &missing, request.missing())
+            .await
+            .len();
+        let lacking = missing.range(..page.response.next_offset).count();
+        Ok(RedriveQueueResponse {
+            reopened: (page.selected.len() - lacking) as i64,
+            republished: republished as i64,
+            skipped: (lacking - republished) as i64,
+            selected: page.selected.iter().map(summary).collect(),
+            ..page.response
+        })
+    }
+}

@@ -1,0 +1,297 @@
+//! Retries, discards and redrives a queue's records.
+
+use std::time::{Duration, Instant};
+
+use serde::Deserialize;
+use serde_json::json;
+use timberline_node::{Operation, Overview, Resource};
+use timberline_proto::error::ApiError;
+use timberline_proto::v1;
+use timberline_state::queues::settings::DEAD_LETTER_TOPIC;
+
+use super::command::Command;
+use super::topics::previewed;
+use super::{Report, count};
+use crate::console::jobs::{key_text, state_of};
+use crate::console::topics::find_topic;
+
+/// The preview of a redrive ends after this time, and the redrive covers only what it has seen.
+const PREVIEW_TIME_MAX: Duration = Duration::from_secs(5);
+const REDRIVE_TIME_MAX: Duration = Duration::from_secs(20);
+/// Maximum number of dead letters that a preview lists.
+const LISTED_MAX: usize = 20;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Alter {
+    queue: String,
+    topic: String,
+    partition: i32,
+    offset: i64,
+    change: Change,
+    #[serde(default)]
+    force: bool,
+    /// The topic's ID.
+    confirmed: Option<Vec<u8>>,
+}
+
+#[derive(Deserialize, PartialEq)]
+#[serde(rename_all = "snake_case")]
+enum Change {
+    Retry,
+    Discard,
+    DeadLetter,
+}
+
+fn no_dead_letter_topic() -> ApiError {
+    ApiError::invalid("queue", "the queue has no dead-letter topic")
+}
+
+pub(super) async fn alter(cluster: &Overview, form: Alter) -> Result<Report, ApiError> {
+    let (action, subcommand, effect) = match form.change {
+        Change::Retry => (
+            v1::QueueRecordAction::Retry,
+            "queue retry",
+            "released for its next attempt",
+        ),
+        Change::Discard => (
+            v1::QueueRecordAction::Discard,
+            "queue discard",
+            "finished without being processed",
+        ),
+        Change::DeadLetter => (
+            v1::QueueRecordAction::DeadLetter,
+            "queue discard",
+            "marked for the dead-letter topic",
+        ),
+    };
+    let (group_id, topic, partition) = (form.queue.clone(), form.topic.clone(), form.partition);
+    if let Some(id) = &form.confirmed {
+        previewed(cluster, &topic, id)?;
+        let request = v1::AlterQueueRecordsRequest {
+            group_id,
+            topic,
+            partition,
+            offsets: vec![form.offset],
+            action: action.into(),
+            force: form.force,
+        };
+        let results = cluster.call(request).await?.results;
+        return match results.iter().find_map(|result| result.error.as_ref()) {
+            Some(error) => Err(ApiError::from_item(error)),
+            None => Ok(Report::of(format!("The record was {effect}."))),
+        };
+    }
+    cluster.allow(Operation::Read, Resource::Group(&group_id))?;
+    let id = find_topic(cluster, &topic)?.id;
+    let config = cluster.table().group_config(&group_id);
+    if form.change == Change::DeadLetter && config.settings.dead_letter_topic.is_none() {
+        return Err(no_dead_letter_topic());
+    }
+    let request = v1::ListQueueRecordsRequest {
+        group_id,
+        topic,
+        partition,
+        from_offset: form.offset,
+        max_records: 1,
+        ..Default::default()
+    };
+    let records = cluster.call(request).await?.records;
+    let Some(record) = records.iter().find(|record| record.offset == form.offset) else {
+        return Ok(Report::of(
+            "The queue has no unfinished record at this offset.",
+        ));
+    };
+    let (key, state) = (key_text(record.key.as_deref()), state_of(record));
+    let warning = "The record's worker loses its lock, but may still be processing it.";
+    Ok(Report {
+        columns: &["offset", "key", "state", "attempts"],
+        rows: vec![json!([record.offset, key, state, record.attempts])],
+        warnings: Vec::from_iter(form.force.then(|| warning.to_owned())),
+        command: Command::new(subcommand, &form.queue)
+            .option("topic", [&form.topic])
+            .option("partition", [partition])
+            .option("offset", [form.offset])
+            .flag("dead-letter", form.change == Change::DeadLetter)
+            .flag("force", form.force)
+            .line(),
+        confirmed: json!(id.as_bytes()),
+        ..Report::of(format!(
+            "This record of {}/{partition} will be {effect}.",
+            form.topic
+        ))
+    })
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Redrive {
+    queue: String,
+    key: Option<String>,
+    reason: Option<String>,
+    missing: Option<Missing>,
+    /// The dead-letter topic's ID, and the offset at which the preview ended in each partition.
+    confirmed: Option<(Vec<u8>, Vec<i64>)>,
+}
+
+/// What to do with a dead letter whose original is gone, other than to stop.
+#[derive(Deserialize, PartialEq)]
+#[serde(rename_all = "snake_case")]
+enum Missing {
+    Republish,
+    Skip,
+}
+
+impl Redrive {
+    fn page(
+        &self,
+        partition: i32,
+        from_offset: i64,
+        end_offset: Option<i64>,
+    ) -> v1::RedriveSelectionRequest {
+        let missing = match self.missing {
+            None => v1::MissingOriginal::Stop,
+            Some(Missing::Republish) => v1::MissingOriginal::Republish,
+            Some(Missing::Skip) => v1::MissingOriginal::Skip,
+        };
+        v1::RedriveSelectionRequest {
+            redrive: Some(v1::RedriveQueueRequest {
+                group_id: self.queue.clone(),
+                partition,
+                end_offset,
+                missing: missing.into(),
+            }),
+            from_offset,
+
+            key: self.key.clone().map(Into::into),
+            reason: self.reason.clone().unwrap_or_default(),
+            ..Default::default()
+        }
+    }
+
+    async fn preview(
+        &self,
+        cluster: &Overview,
+        dead_letter_topic: &str,
+    ) -> Result<Report, ApiError> {
+        let (topic, began) = (find_topic(cluster, dead_letter_topic)?, Instant::now());
+        let (mut report, mut ends) = (Report::default(), vec![0; topic.partitions.len()]);
+        let (mut matched, mut unknown_keys, mut missing) = (0, 0, 0);
+        'partitions: for (partition, next) in (0..).zip(&mut ends) {
+            let mut end = None;
+            while end.is_none_or(|end| *next < end) {
+                if began.elapsed() > PREVIEW_TIME_MAX {
+                    report.warnings.push(
+                        "Not all dead letters were examined. The command covers them all."
+                            .to_owned(),
+                    );
+                    break 'partitions;
+                }
+                let page = cluster
+                    .predict_redrive(self.page(partition, *next, end))
+                    .await?;
+                (*next, end) = (page.next_offset, Some(page.end_offset));
+                matched += page.reopened + page.republished;
+                missing += page.skipped + page.republished;
+                unknown_keys += page.unknown_keys;
+                for at in page.selected.iter().take(LISTED_MAX - report.rows.len()) {
+                    let position = format!("{}/{} at {}", at.topic, at.partition, at.offset);
+                    report
+                        .rows
+                        .push(json!([position, key_text(at.key.as_deref()), at.reason]));
+                }
+                if !page.stopped.is_empty() {
+                    report
+                        .errors
+                        .push(format!("The redrive stops early: {}", page.stopped));
+                    break;
+                }
+            }
+        }
+        if unknown_keys > 0 {
+            report.warnings.push(format!(
+                "Left out for lack of a key: {}.",
+                count(unknown_keys, "dead letter")
+            ));
+        }
+        if missing > 0 {
+            let effect = match self.missing {
+                Some(Missing::Republish) => "republished, for every group",
+                _ => "skipped, and can never be redriven",
+            };
+            report.warnings.push(format!(
+                "{} without an original will be {effect}.",
+                count(missing, "dead letter")
+            ));
+        }
+        report.summary = format!("{} will be redriven.", count(matched, "dead letter"));
+        report.columns = &["record", "key", "reason"];
+        report.command = Command::new("queue redrive", &self.queue)
+            .option("key", &self.key)
+            .option("reason", &self.reason)
+            .flag("republish", self.missing == Some(Missing::Republish))
+            .flag("skip-missing", self.missing == Some(Missing::Skip))
+            .line();
+        report.confirmed = json!((matched + missing > 0).then_some((topic.id.as_bytes(), ends)));
+        Ok(report)
+    }
+
+    async fn perform(&self, cluster: &Overview, ends: &[i64]) -> Report {
+        let (began, mut report) = (Instant::now(), Report::default());
+        let (mut returned, mut skipped) = (0, 0);
+        'partitions: for (partition, mut end) in (0..).zip(ends.iter().copied()) {
+            let mut next = 0;
+            while next < end {
+                let page = match began.elapsed() < REDRIVE_TIME_MAX {
+                    true => cluster
+                        .call(self.page(partition, next, Some(end)))
+                        .await
+                        .map_err(|error| error.message),
+                    false => Err("it took too long; repeat it to continue".to_owned()),
+                };
+                let page = match page {
+                    Ok(page) => page,
+                    Err(cause) => {
+                        report
+                            .errors
+                            .push(format!("The redrive is incomplete: {cause}"));
+                        break 'partitions;
+                    }
+                };
+                (next, end) = (page.next_offset, page.end_offset);
+                returned += page.reopened + page.republished;
+                skipped += page.skipped;
+                if !page.stopped.is_empty() {
+                    report
+                        .errors
+                        .push(format!("The redrive stopped: {}", page.stopped));
+                    break;
+                }
+            }
+        }
+        report.summary = format!("Returned {} to the queue.", count(returned, "record"));
+        report
+            .warnings
+            .extend((skipped > 0).then(|| format!("Skipped {}.", count(skipped, "dead letter"))));
+        report
+    }
+}
+
+pub(super) async fn redrive(cluster: &Overview, form: Redrive) -> Result<Report, ApiError> {
+    let group_id = form.queue.clone();
+    let settings = cluster
+        .call(v1::DescribeQueueConfigRequest { group_id })
+        .await?
+        .entries;
+    let setting = settings
+        .iter()
+        .find(|entry| entry.key == DEAD_LETTER_TOPIC && !entry.value.is_empty());
+    let setting = setting.ok_or_else(no_dead_letter_topic)?;
+    match &form.confirmed {
+        None => form.preview(cluster, &setting.value).await,
+        Some((id, ends)) => {
+            previewed(cluster, &setting.value, id)?;
+            Ok(form.perform(cluster, ends).await)
+        }
+    }
+}

@@ -1,0 +1,31 @@
+// Elements that several pages use.
+
+import { h } from "./dom.js";
+
+/**
+ * What a page may use besides its data.
+ * @typedef {object} Context
+ * @property {{ user: string | null, sees_cluster: boolean, write: boolean }} visitor
+ * @property {URLSearchParams} query
+ * @property {(...parts: string[]) => string} href
+ * @property {(changes: Record<string, unknown>) => void} remember Changes the URL's parameters.
+ * @property {(changes: Record<string, unknown>) => void} set Also reloads the page's data.
+ * @property {(path: string, signal?: AbortSignal) => Promise<any>} get
+ * @property {(path: string, body: object) => Promise<any>} post
+ */
+
+/** @type {(text: string, field: Element) => Element} */
+export const label = (text, field) => h("label", null, h("span", null, text), field);
+
+/** @type {(name: string, options: [string | number, string | number][]) => HTMLSelectElement} */
+export const select = (name, options) => h("select", { name }, options.map(([value, text]) => h("option", { value }, text)));
+
+/** @type {(name: string, ...value: unknown[]) => Element} */
+export const fact = (name, ...value) => h("div", null, h("dt", null, name), h("dd", null, value));
+
+/** @type {(kind: "warn" | "bad", texts: string[]) => unknown[]} */
+export const notices = (kind, texts) => [texts.slice(0, 5).map((text) => h("p", { class: `notice ${kind}` }, text)),
+  texts.length > 5 && h("p", { class: `notice ${kind}` }, `And ${texts.length - 5} more.`)];
+
+/** @type {(id: number, context: Context) => Element | string} */
+export const brokerLink = (id, context) => (context.visitor.sees_cluster ? h("a", { href: context.href("brokers", String(id)) }, `broker ${id}`) : `broker ${id}`);

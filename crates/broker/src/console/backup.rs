@@ -1,0 +1,72 @@
+//! The page of restore points, restores and the store.
+
+use serde_json::{Value, json};
+use timberline_node::{Operation, Overview, Resource};
+use timberline_proto::error::ApiError;
+use timberline_proto::v1::{ListRestorePointsRequest, ListRestoresRequest};
+
+use super::{Console, health};
+
+/// Maximum number of restores, and of points that are not pinned.
+const LISTED_MAX: usize = 50;
+/// The prefixes of the background tasks that use the store.
+const STORE_TASKS: [&str; 4] = ["store", "tiering", "backup", "restore"];
+
+pub(super) async fn page(console: &Console, cluster: &Overview) -> Result<Value, ApiError> {
+    let (listed, restores) = tokio::try_join!(
+        cluster.call(ListRestorePointsRequest {}),
+        cluster.call(ListRestoresRequest {})
+    )?;
+    let newest_first = listed.points.iter().rev().enumerate();
+    let points = newest_first
+        .filter(|(at, point)| *at < LISTED_MAX || point.pinned)
+        .map(|(_, point)| {
+            json!({
+                "number": point.number,
+                "time_ms": point.time_ms,
+                "pinned": point.pinned,
+                "verified_ms": point.verified_ms,
+                "damage": point.damage,
+                "abandoned": point.abandoned,
+                "sources": point.sources,
+            })
+        });
+    let mut topics = restores.topics;
+    topics.sort_by_key(|status| (status.error.is_empty(), status.copied));
+    let restores = topics.iter().take(LISTED_MAX).map(|status| {
+        json!({
+            "topic": status.topic,
+            "point": status.point.as_ref().map(|point| point.number),
+            "loading_partitions": status.loading_partitions,
+            "pending_bytes": status.pending_bytes,
+            "copied": status.copied,
+            "retention_paused": status.retention_paused,
+            "error": status.error,
+        })
+    });
+    let (brokers, live) = (cluster.brokers(), cluster.live_brokers());
+    let history = console.history.lock();
+    let brokers = brokers.keys().map(|id| {
+        let sampled = history.brokers.get(id).filter(|_| live.contains(id));
+        let mut tasks = health::tasks(sampled.and_then(|at| at.health()).cloned());
+        tasks.retain(|task| {
+            STORE_TASKS
+                .iter()
+                .any(|prefix| task.name.starts_with(prefix))
+        });
+        json!({"id": id, "tasks": tasks})
+    });
+    Ok(json!({
+        "me": cluster.me(),
+        "url": listed.url,
+        "problem": listed.problem,
+        "may_change": cluster.may(Operation::Alter, Resource::Cluster),
+        "brokers": Value::from_iter(brokers),
+        "points": Value::from_iter(points),
+        "points_count": listed.points.len(),
+        "damaged_count": listed.points.iter().filter(|point| !point.damage.is_empty()).count(),
+        "oldest_ms": listed.points.first().map(|point| point.time_ms),
+        "restores": Value::from_iter(restores),
+        "restores_count": topics.len(),
+    }))
+}

@@ -1,0 +1,90 @@
+//! Lists a queue's unfinished records.
+
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use timberline_node::Overview;
+use timberline_proto::error::ApiError;
+use timberline_proto::v1::{ListQueueRecordsRequest, QueueRecordState, UnfinishedRecord};
+
+use super::queues::describe;
+use super::request::Query;
+
+const LISTED_MAX: usize = 50;
+/// No further page is requested after this time.
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(5);
+const STATE_PREFIX: &str = "QUEUE_RECORD_STATE_";
+
+pub(super) fn state_of(record: &UnfinishedRecord) -> String {
+    record
+        .state()
+        .as_str_name()
+        .trim_start_matches(STATE_PREFIX)
+        .to_lowercase()
+}
+
+/// Escapes the bytes that are not UTF-8.
+pub(super) fn key_text(key: Option<&[u8]>) -> Option<String> {
+    let chunks = key?.utf8_chunks();
+    Some(
+        chunks
+            .map(|chunk| format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii()))
+            .collect(),
+    )
+}
+
+pub(super) async fn list(cluster: &Overview, id: &str, query: &Query) -> Result<Value, ApiError> {
+    query.allow_only(&["state", "key", "topic", "partition", "offset"])?;
+    let state = query.text("state").unwrap_or("unspecified").to_uppercase();
+    let state = QueueRecordState::from_str_name(&format!("{STATE_PREFIX}{state}"));
+    let state = state.ok_or_else(|| ApiError::invalid("state", "there is no such state"))?;
+    let start = (
+        query.text("topic").unwrap_or_default(),
+        query.number("partition")?.unwrap_or(0),
+    );
+    let mut partitions = describe(cluster, id.to_owned()).await?.partitions;
+    partitions.retain(|at| at.lag != Some(0) && (at.topic.as_str(), at.partition) >= start);
+    partitions.sort_by_key(|at| (at.topic.clone(), at.partition));
+    let (began, mut records, mut errors) = (Instant::now(), Vec::new(), Vec::new());
+    for at in partitions {
+        let offset = query
+            .number("offset")?
+            .filter(|_| (at.topic.as_str(), at.partition) == start);
+        let mut next = offset.or(Some(0));
+        while let Some(from_offset) = next {
+            if records.len() >= LISTED_MAX || began.elapsed() > SEARCH_TIME_MAX {
+                let next =
+                    json!({"topic": at.topic, "partition": at.partition, "offset": from_offset});
+                return Ok(json!({"records": records, "errors": errors, "next": next}));
+            }
+            let request = ListQueueRecordsRequest {
+                group_id: id.to_owned(),
+                topic: at.topic.clone(),
+                partition: at.partition,
+                from_offset,
+                max_records: (LISTED_MAX - records.len()) as i32,
+                state: state.into(),
+                key: query.text("key").map(|key| key.to_owned().into()),
+            };
+            let page = cluster.call(request).await.unwrap_or_else(|error| {
+                errors.push(format!("{}/{}: {}", at.topic, at.partition, error.message));
+                Default::default()
+            });
+            next = page.next_offset;
+            records.extend(page.records.iter().map(|record| {
+                json!({
+                    "topic": at.topic,
+                    "partition": at.partition,
+                    "offset": record.offset,
+                    "key": key_text(record.key.as_deref()),
+                    "state": state_of(record),
+                    "attempts": record.attempts,
+                    "holder": record.holder,
+                    "remaining_ms": record.remaining_ms,
+                    "problem": record.problem,
+                })
+            }));
+        }
+    }
+    Ok(json!({"records": records, "errors": errors}))
+}
