@@ -5,8 +5,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use crate::connect::without_empty_variables;
 use crate::{
     acl, backup, bench, broker, cluster, complete, consume, debug, demo, dev, drill, explain,
-    generate, group, mirror, partition, probe, produce, queue, quota, schema, server, topic,
-    transaction, user, verify,
+    generate, group, mirror, partition, probe, produce, profile, queue, quota, schema, server,
+    topic, transaction, user, verify,
 };
 
 /// Timberline: a log broker. Every record it acknowledges is on disk.
@@ -63,6 +63,7 @@ pub(crate) enum Command {
     User(user::UserArgs),
     Acl(acl::AclArgs),
     Quota(quota::QuotaArgs),
+    Profile(profile::ProfileArgs),
     Bench(bench::BenchArgs),
     Probe(probe::ProbeArgs),
     Generate(generate::GenerateArgs),

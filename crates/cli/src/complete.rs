@@ -7,9 +7,9 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use clap_complete::CompletionCandidate;
 use clap_complete::env::Shells;
-use timberline_client::{Admin, Client, ClientOptions};
+use timberline_client::{Admin, Client};
 
-use crate::connect::{TlsArgs, variable};
+use crate::connect::ClientArgs;
 use crate::failure::Failure;
 use crate::output::print_text;
 use crate::values::count;
@@ -59,7 +59,7 @@ pub(crate) fn run(args: &CompletionsArgs) -> Result<(), Failure> {
     print_text(&String::from_utf8_lossy(&script))
 }
 
-/// Topics of the cluster configured in the environment; empty if it does not respond promptly.
+/// Topics of the current cluster; empty if it does not respond promptly.
 pub(crate) fn topics() -> Vec<CompletionCandidate> {
     let topics = query(async |admin| admin.list_topics(false).await.ok());
     topics
@@ -106,10 +106,7 @@ pub(crate) fn transactional_ids() -> Vec<CompletionCandidate> {
 
 fn query<T>(request: impl AsyncFnOnce(Admin) -> Option<T>) -> Option<T> {
     let asked = async {
-        let bootstrap = variable("TIMBERLINE_BOOTSTRAP").unwrap_or("127.0.0.1:7071".to_owned());
-        let options = ClientOptions::default()
-            .bootstrap([bootstrap])
-            .tls(TlsArgs::from_environment());
+        let options = ClientArgs::without_flags()?.options().ok()?;
         let client = Client::connect(options).await.ok()?;
         request(client.admin()).await
     };

@@ -1,5 +1,8 @@
 //! How client commands reach a cluster.
 
+pub(crate) mod profiles;
+mod resolve;
+
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,6 +13,7 @@ use timberline_client::{
     Admin, ApiError, Client, ClientOptions, ClientTls, Error, Login, Reason, TopicInfo,
 };
 
+pub(crate) use self::resolve::overriding_variable;
 use crate::failure::Failure;
 use crate::output::Format;
 use crate::ports::{self, Protocol};
@@ -25,10 +29,25 @@ const DEFAULT_BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long connecting may take before the protocol of the bootstrap ports is checked.
 const PORT_CHECK_AFTER: Duration = Duration::from_secs(1);
 
+/// A command's connection, from its flags and a profile or the environment.
+#[derive(Clone, Debug)]
+pub(crate) struct ClientArgs {
+    /// The name of the profile in use.
+    pub(crate) profile: Option<String>,
+    pub(crate) bootstrap: String,
+    pub(crate) request_timeout: Duration,
+    tls: TlsArgs,
+    login: LoginArgs,
+}
+
 /// Flags of every client command.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Connection")]
-pub(crate) struct ClientArgs {
+struct ClientFlags {
+    /// Connect with this profile; see `timberline profile`.
+    #[arg(long, env = "TIMBERLINE_PROFILE", value_name = "NAME")]
+    profile: Option<String>,
+
     /// Comma-separated bootstrap brokers.
     #[arg(
         long,
@@ -36,11 +55,11 @@ pub(crate) struct ClientArgs {
         default_value = DEFAULT_BOOTSTRAP,
         value_name = "HOST:PORT,…"
     )]
-    pub(crate) bootstrap: String,
+    bootstrap: String,
 
     /// Request timeout, including retries. Also limits the wait for a bootstrap broker.
     #[arg(long = "request-timeout", default_value = "30s", value_parser = parse_duration, value_name = "TIME")]
-    pub(crate) request_timeout: Duration,
+    request_timeout: Duration,
 
     #[command(flatten)]
     tls: TlsArgs,
@@ -58,13 +77,15 @@ pub(crate) struct LoginArgs {
     user: Option<String>,
 
     /// Read the password from the first line of this file instead of TIMBERLINE_PASSWORD.
-    #[arg(
-        long,
-        env = "TIMBERLINE_PASSWORD_FILE",
-        value_name = "FILE",
-        requires = "user"
-    )]
+    #[arg(long, env = "TIMBERLINE_PASSWORD_FILE", value_name = "FILE")]
     password_file: Option<PathBuf>,
+
+    /// A profile's password, or without a user, its token.
+    #[arg(skip)]
+    secret: Option<profiles::Secret>,
+
+    #[arg(skip)]
+    is_from_profile: bool,
 }
 
 /// The environment variable that holds the password. There is no flag, because flags are visible in
@@ -82,8 +103,17 @@ impl LoginArgs {
     /// # Errors
     /// Fails if a user is specified without a password.
     fn load(&self) -> Result<Option<Login>, Failure> {
+        let stored = self.secret.clone().map(|secret| secret.0);
         let Some(user) = &self.user else {
-            return Ok(variable(TOKEN).map(Login::token));
+            if self.password_file.is_some() {
+                return Err(Failure::usage("--password-file requires --user"));
+            }
+            let token = if self.is_from_profile {
+                stored
+            } else {
+                variable(TOKEN)
+            };
+            return Ok(token.map(Login::token));
         };
         let password = match &self.password_file {
             Some(file) => {
@@ -100,7 +130,7 @@ impl LoginArgs {
                     password => password.to_owned(),
                 }
             }
-            None => variable(PASSWORD).ok_or_else(|| {
+            None => stored.or_else(|| variable(PASSWORD)).ok_or_else(|| {
                 Failure::usage(format!("there is no password for user {user}"))
                     .next("Set TIMBERLINE_PASSWORD, or specify --password-file.")
             })?,

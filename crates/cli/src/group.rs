@@ -3,6 +3,7 @@
 mod explain;
 mod offsets;
 mod repair;
+mod sources;
 
 use std::collections::BTreeMap;
 use std::io::{Write, stderr};

@@ -3,6 +3,8 @@
 //! Bytes that are not UTF-8 use a separate `…_base64` field. `produce --format json` accepts the
 //! output of `consume -o jsonl`.
 
+mod foreign;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -102,6 +104,9 @@ impl ParseError {
             "{} (column {column})",
             message.strip_suffix(&location).unwrap_or(&message)
         );
+        if why.starts_with("unknown field") {
+            why += "; to store each line as a value, omit --format json";
+        }
         let good = std::str::from_utf8(text).err().map(|bad| bad.valid_up_to());
         let before = text
             .split(|&byte| byte == b'\n')
@@ -196,7 +201,9 @@ impl RecordJson {
         let mut records = serde_json::Deserializer::from_slice(text).into_iter();
         match records.next() {
             Some(Ok(record)) => Ok((record, records.byte_offset())),
-            Some(Err(error)) if !error.is_eof() => Err(ParseError::invalid(text, &error)),
+            Some(Err(error)) if !error.is_eof() => {
+                foreign::parse(text).unwrap_or_else(|| Err(ParseError::invalid(text, &error)))
+            }
             _ => Err(ParseError::Unfinished),
         }
     }

@@ -39,12 +39,14 @@ mod partition;
 mod ports;
 mod probe;
 mod produce;
+mod profile;
 mod progress;
 mod queue;
 mod quota;
 mod runbook;
 mod runtime;
 mod schema;
+mod selection;
 mod server;
 mod signals;
 mod telemetry;
@@ -83,6 +85,7 @@ fn run(command: cli::Command) -> Result<(), Failure> {
         Command::Explain(args) => explain::run(&args),
         Command::Completions(args) => complete::run(&args),
         Command::Verify(args) => verify::run(args),
+        Command::Profile(args) => profile::run(args),
         Command::Probe(args) => probe::run(&args),
         Command::Generate(args) => generate::run(&args, cli::Cli::command),
         Command::Server(args) => server::run(&args),

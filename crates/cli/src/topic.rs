@@ -1,25 +1,24 @@
 //! `timberline topic`.
 
+mod batch;
+mod show;
 mod skip_lost;
 mod tier;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
-use clap_complete::ArgValueCandidates;
 use serde_json::{Value, json};
-use timberline_client::{
-    CompactionStatus, ConfigChange, ConfigEntry, ConfigSource, NewTopic, PartitionInfo,
-    PartitionState, TopicDescription, TopicInfo, TopicStorage, TrimTarget,
-};
+use timberline_client::{Admin, ConfigChange, NewTopic, Reason, TopicInfo, TrimTarget};
 
+use self::batch::{Report, confirm_all, for_each};
+use self::show::{config_table, config_value, description_table, description_value};
 use crate::backup::restore;
-use crate::complete::topics;
-use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, key_values, print};
-use crate::values::{count, parse_pair, show_size};
+use crate::output::{columns, print};
+use crate::selection::{Topics, distinct, matcher};
+use crate::values::{count, parse_pair};
 use crate::waiting::transaction_note;
 
 /// Create, inspect, configure and delete topics.
@@ -42,15 +41,20 @@ enum TopicCommand {
     Delete(DeleteArgs),
 }
 
-/// Create a topic.
+/// Create topics.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   timberline topic create orders --partitions 12
+  timberline topic create clicks views --if-not-exists
   timberline topic create audit --partitions 3 --config retention.ms=-1 --config max.message.bytes=4194304")]
 struct CreateArgs {
-    /// Topic name: 1 to 249 characters from a-z A-Z 0-9 . _ -
-    topic: String,
+    /// One or more names, each of 1 to 249 characters from a-z A-Z 0-9 . _ -
+    #[arg(value_name = "TOPIC", required = true)]
+    topics: Vec<String>,
+    /// Leave an existing topic as it is, instead of failing.
+    #[arg(long)]
+    if_not_exists: bool,
     /// Number of partitions.
     #[arg(short, long, default_value_t = 1, value_parser = clap::value_parser!(i32).range(1..))]
     partitions: i32,
@@ -73,6 +77,9 @@ struct CreateArgs {
     after_help = "Examples:\n  timberline topic list\n  timberline topic list -o json | jq -r '.[].name'"
 )]
 struct ListArgs {
+    /// List only the topics whose whole name matches one of these regular expressions.
+    #[arg(long, value_name = "PATTERN", num_args = 1..)]
+    regex: Vec<String>,
     /// Include internal topics.
     #[arg(long)]
     internal: bool,
@@ -86,8 +93,8 @@ struct ListArgs {
     after_help = "Examples:\n  timberline topic describe orders\n  timberline topic describe orders -o wide"
 )]
 struct DescribeArgs {
-    #[arg(add = ArgValueCandidates::new(topics))]
-    topic: String,
+    #[command(flatten)]
+    topics: Topics,
     #[command(flatten)]
     common: AdminArgs,
 }
@@ -99,8 +106,8 @@ Examples:
   timberline topic config orders
   timberline topic config orders --set retention.ms=86400000 --reset segment.bytes")]
 struct ConfigArgs {
-    #[arg(add = ArgValueCandidates::new(topics))]
-    topic: String,
+    #[command(flatten)]
+    topics: Topics,
     /// Set a key; repeatable.
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     set: Vec<(String, String)>,
@@ -118,8 +125,8 @@ struct ConfigArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  timberline topic add-partitions orders --total 24")]
 struct AddPartitionsArgs {
-    #[arg(add = ArgValueCandidates::new(topics))]
-    topic: String,
+    #[command(flatten)]
+    topics: Topics,
     /// The new total number of partitions.
     #[arg(long, value_parser = clap::value_parser!(i32).range(1..))]
     total: i32,
@@ -138,8 +145,8 @@ Examples:
   timberline topic trim orders --all --yes")]
 #[command(group = clap::ArgGroup::new("where").required(true).args(["before", "all"]))]
 struct TrimArgs {
-    #[arg(add = ArgValueCandidates::new(topics))]
-    topic: String,
+    #[command(flatten)]
+    topics: Topics,
     /// Trim only these partitions, separated by commas [default: all].
     #[arg(long = "partition", value_name = "N,…", value_delimiter = ',')]
     partitions: Vec<i32>,
@@ -159,14 +166,17 @@ struct TrimArgs {
     common: AdminArgs,
 }
 
-/// Delete a topic and all its records.
+/// Delete topics and all their records.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  timberline topic delete orders\n  timberline topic delete orders --yes"
+    after_help = "Examples:\n  timberline topic delete orders\n  timberline topic delete --regex 'test-.*' --dry-run"
 )]
 struct DeleteArgs {
-    #[arg(add = ArgValueCandidates::new(topics))]
-    topic: String,
+    #[command(flatten)]
+    topics: Topics,
+    /// Do not fail if a topic does not exist, or none matches.
+    #[arg(long)]
+    if_exists: bool,
     /// Validate without making changes.
     #[arg(long)]
     dry_run: bool,
@@ -193,31 +203,50 @@ pub(crate) async fn run(args: TopicArgs) -> Result<(), Failure> {
 
 async fn create(args: CreateArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    let topic = NewTopic::new(args.topic, args.partitions)
-        .replication_factor(args.replication_factor.unwrap_or(0))
-        .validate_only(args.dry_run);
-    let topic = args
-        .config
-        .into_iter()
-        .fold(topic, |topic, (key, value)| topic.config(key, value));
-    let name = topic.name.clone();
-    let info = admin.create_topic(topic).await?;
-    print(args.common.output, &topic_value(&info), || {
-        let done = if args.dry_run {
-            "would create"
-        } else {
-            "created"
+    let (names, is_single) = (distinct(&args.topics), args.topics.len() == 1);
+    for_each(&names, is_single, args.common.output, async |name| {
+        let topic = NewTopic::new(name, args.partitions)
+            .replication_factor(args.replication_factor.unwrap_or(0))
+            .validate_only(args.dry_run);
+        let topic = args
+            .config
+            .iter()
+            .fold(topic, |topic, (key, value)| topic.config(key, value));
+        let (mut value, is_new) = match admin.create_topic(topic).await {
+            Err(error) if args.if_not_exists && error.reason() == Some(Reason::TopicExists) => {
+                // A name that only collides with another has the same reason.
+                if admin
+                    .describe_topic(name)
+                    .await
+                    .is_err_and(|missing| missing.reason() == Some(Reason::UnknownTopic))
+                {
+                    return Err(error.into());
+                }
+                (json!({"name": name}), false)
+            }
+            created => (topic_value(&created?), true),
         };
-        format!(
-            "{done} {name} with {}\n",
-            count(args.partitions, "partition")
-        )
+        if args.if_not_exists {
+            value["created"] = (is_new && !args.dry_run).into();
+        }
+        let partitions = count(args.partitions, "partition");
+        let text = match (is_new, args.dry_run) {
+            (false, _) => format!("{name} exists, and was not changed\n"),
+            (true, true) => format!("would create {name} with {partitions}\n"),
+            (true, false) => format!("created {name} with {partitions}\n"),
+        };
+        Ok(Report::new(value, text))
     })
+    .await
 }
 
 async fn list(args: ListArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    let topics = admin.list_topics(args.internal).await?;
+    let (matches, mut topics) = (
+        matcher(&args.regex)?,
+        admin.list_topics(args.internal).await?,
+    );
+    topics.retain(|topic| args.regex.is_empty() || matches(&topic.name));
     let value = topics.iter().map(topic_value).collect();
     let wide = args.common.output.is_wide();
     print(args.common.output, &value, || {
@@ -253,167 +282,19 @@ fn topic_value(topic: &TopicInfo) -> Value {
 
 async fn describe(args: DescribeArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    let storage = admin.describe_storage(&args.topic).await?;
-    let note = transaction_note(&admin, args.common.output, |name, _| name == args.topic).await;
-    print(args.common.output, &description_value(&storage), || {
-        description_table(&storage, args.common.output.is_wide()) + &note
-    })
-}
-
-/// All partitions, with their state if the leader reported it.
-fn partitions_of(topic: &TopicDescription) -> Vec<(Option<&PartitionState>, &PartitionInfo)> {
-    let state = |number| {
-        let mut states = topic.partitions.iter();
-        states.find(|state| state.partition == number)
-    };
-    let infos = topic.topic.partitions.iter();
-    infos.map(|info| (state(info.partition), info)).collect()
-}
-
-fn description_value(storage: &TopicStorage) -> Value {
-    let (topic, compaction) = (&storage.description, &storage.compaction);
-    let partitions: Vec<_> = partitions_of(topic)
-        .into_iter()
-        .map(|(state, info)| {
-            let quarantined = |state: &PartitionState| -> Vec<Value> {
-                let ranges = state.quarantined.iter();
-                ranges
-                    .map(|range| json!({"from": range.from, "to": range.to}))
-                    .collect()
-            };
-            let mut value = json!({
-                "partition": info.partition,
-                "leader": info.leader_id,
-                "leader_epoch": state.map_or(info.leader_epoch, |state| state.leader_epoch),
-                "replicas": info.replicas,
-                "in_sync": info.in_sync,
-                "log_start_offset": state.map(|state| state.log_start_offset),
-                "high_watermark": state.map(|state| state.high_watermark),
-                "size_bytes": state.map(|state| state.size_bytes),
-                "segments": state.map(|state| state.segments),
-                "quarantined": state.map(quarantined),
-                "tier": storage.tier.iter().find(|status| status.partition == info.partition).map(tier::value),
-            });
-            if let Some(status) = compaction
-                .iter()
-                .find(|status| status.partition == info.partition)
-            {
-                value["compaction"] = json!({
-                    "compacted_offset": status.compacted_offset,
-                    "dirty_bytes": status.dirty_bytes,
-                    "saved_bytes": status.saved_bytes,
-                    "pending": status.pending,
-                });
-            }
-            value
-        })
-        .collect();
-    json!({
-        "name": topic.topic.name,
-        "topic_id": topic.topic.topic_id.to_string(),
-        "replication_factor": topic.topic.replication_factor,
-        "internal": topic.topic.internal,
-        "partitions": partitions,
-        "config": config_value(&topic.config),
-    })
-}
-
-fn description_table(storage: &TopicStorage, wide: bool) -> String {
-    let (topic, compaction) = (&storage.description, &storage.compaction);
-    let partitions = partitions_of(topic);
-    let reported = || partitions.iter().filter_map(|(state, _)| *state);
-    let size: i64 = reported().map(|state| state.size_bytes).sum();
-    let offsets: i64 = reported()
-        .map(|state| state.high_watermark - state.log_start_offset)
-        .sum();
-    let silent = partitions.len() - reported().count();
-    let sum = |text: String| match silent {
-        0 => text,
-        missing => format!("{text} without {}", count(missing, "partition")),
-    };
-    let mut head = vec![
-        ("topic", topic.topic.name.clone()),
-        ("id", topic.topic.topic_id.to_string()),
-        ("replicas", topic.topic.replication_factor.to_string()),
-        ("offsets", sum(offsets.to_string())),
-        ("size", sum(show_size(size))),
-    ];
-    if !compaction.is_empty() {
-        head.push(("compaction", compaction_text(compaction, size)));
-    }
-    if !storage.tier.is_empty() {
-        head.push(("tiered", tier::summary(&storage.tier)));
-    }
-    let head = key_values(&head);
-    let rows = partitions
-        .iter()
-        .map(|(state, info)| {
-            let damaged = |state: &PartitionState| -> i64 {
-                let ranges = state.quarantined.iter();
-                ranges.map(|range| range.to - range.from).sum()
-            };
-            let cell = |show: &dyn Fn(&PartitionState) -> String| {
-                state.map_or_else(|| "-".to_owned(), show)
-            };
-            vec![
-                info.partition.to_string(),
-                info.leader_id
-                    .map_or("none".to_owned(), |id| id.to_string()),
-                cell(&|state| state.leader_epoch.to_string()),
-                cell(&|state| state.log_start_offset.to_string()),
-                cell(&|state| state.high_watermark.to_string()),
-                cell(&|state| show_size(state.size_bytes)),
-                cell(&|state| state.segments.to_string()),
-                cell(&|state| damaged(state).to_string()),
-            ]
-        })
-        .collect();
-    let headers = [
-        "PARTITION",
-        "LEADER",
-        "EPOCH",
-        "START",
-        "END",
-        "SIZE",
-        "SEGMENTS",
-        "DAMAGED",
-    ];
-    let mut text = format!("{head}\n{}", columns(&headers, &headers, rows));
-    if !storage.tier.is_empty() {
-        text += &tier::table(&storage.tier);
-    }
-    let unreported = partitions.iter().filter(|(state, _)| state.is_none());
-    let leaders: BTreeSet<i32> = unreported.filter_map(|(_, info)| info.leader_id).collect();
-    for id in leaders {
-        text.push_str(&format!(
-            "\nBroker {id} did not respond for its partitions; see `timberline cluster health`.\n"
-        ));
-    }
-    let set = topic
-        .config
-        .iter()
-        .filter(|entry| wide || entry.source == ConfigSource::Topic);
-    let set: Vec<_> = set.cloned().collect();
-    if !set.is_empty() {
-        text.push('\n');
-        text.push_str(&config_table(&set, wide));
-    }
-    text
-}
-
-fn compaction_text(partitions: &[CompactionStatus], size: i64) -> String {
-    let dirty: i64 = partitions.iter().map(|status| status.dirty_bytes).sum();
-    let saved: i64 = partitions.iter().map(|status| status.saved_bytes).sum();
-    let percent = (dirty * 100 / size.max(1)).min(100);
-    let text = format!(
-        "{} dirty ({percent} %), {} saved",
-        show_size(dirty),
-        show_size(saved)
-    );
-    match partitions.iter().filter(|status| status.pending).count() {
-        0 => text,
-        pending => format!("{text}, in progress in {}", count(pending, "partition")),
-    }
+    let names = args.topics.resolve(&admin).await?;
+    for_each(
+        &names,
+        args.topics.is_single(),
+        args.common.output,
+        async |name| {
+            let storage = admin.describe_storage(name).await?;
+            let note = transaction_note(&admin, args.common.output, |topic, _| topic == name).await;
+            let text = description_table(&storage, args.common.output.is_wide()) + &note;
+            Ok(Report::new(description_value(&storage), text))
+        },
+    )
+    .await
 }
 
 async fn config(args: ConfigArgs) -> Result<(), Failure> {
@@ -429,76 +310,70 @@ async fn config(args: ConfigArgs) -> Result<(), Failure> {
         }
     }
     let changes: Vec<_> = changes.into_values().collect();
-    let entries = if changes.is_empty() {
-        admin.describe_config(&args.topic).await?
-    } else {
-        admin
-            .alter_config(&args.topic, &changes, args.dry_run)
-            .await?
-    };
-    let wide = args.common.output.is_wide();
-    print(args.common.output, &config_value(&entries), || {
-        config_table(&entries, wide)
-    })
-}
-
-fn source_name(source: ConfigSource) -> &'static str {
-    match source {
-        ConfigSource::Default => "default",
-        ConfigSource::Broker => "broker",
-        ConfigSource::Topic => "topic",
-        _ => "unknown",
-    }
-}
-
-fn config_value(entries: &[ConfigEntry]) -> Value {
-    let entry = |entry: &ConfigEntry| {
-        json!({
-            "key": entry.key,
-            "value": entry.value,
-            "source": source_name(entry.source),
-            "default_value": entry.default_value,
-            "documentation": entry.documentation,
-        })
-    };
-    entries.iter().map(entry).collect()
-}
-
-fn config_table(entries: &[ConfigEntry], wide: bool) -> String {
-    let mut headers = vec!["KEY", "VALUE", "SET BY"];
-    if wide {
-        headers.extend(["DEFAULT", "WHAT IT DOES"]);
-    }
-    let row = |entry: &ConfigEntry| {
-        let mut row = vec![
-            entry.key.clone(),
-            entry.value.clone(),
-            source_name(entry.source).to_owned(),
-        ];
-        if wide {
-            row.extend([entry.default_value.clone(), entry.documentation.clone()]);
-        }
-        row
-    };
-    columns(&headers, &[], entries.iter().map(row).collect())
+    let names = args.topics.resolve(&admin).await?;
+    for_each(
+        &names,
+        args.topics.is_single(),
+        args.common.output,
+        async |name| {
+            let entries = match changes.is_empty() {
+                true => admin.describe_config(name).await?,
+                false => admin.alter_config(name, &changes, args.dry_run).await?,
+            };
+            let planned = |change: &ConfigChange| match &change.value {
+                Some(value) => format!("would set {}={value}\n", change.key),
+                None => format!("would reset {}\n", change.key),
+            };
+            let text = match args.dry_run && !changes.is_empty() {
+                true => changes.iter().map(planned).collect(),
+                false => config_table(&entries, args.common.output.is_wide()),
+            };
+            Ok(Report::new(config_value(&entries), text).nested_in("config"))
+        },
+    )
+    .await
 }
 
 async fn add_partitions(args: AddPartitionsArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    let info = admin
-        .add_partitions(&args.topic, args.total, args.dry_run)
-        .await?;
-    crate::queue::warn_of_ordered_queues(&admin, &args.topic).await;
-    print(args.common.output, &topic_value(&info), || {
-        let has = if args.dry_run { "would have" } else { "has" };
-        format!("{} {has} {}\n", args.topic, count(args.total, "partition"))
-    })
+    let names = args.topics.resolve(&admin).await?;
+    for_each(
+        &names,
+        args.topics.is_single(),
+        args.common.output,
+        async |name| {
+            let info = admin.add_partitions(name, args.total, args.dry_run).await?;
+            crate::queue::warn_of_ordered_queues(&admin, name).await;
+            let has = if args.dry_run { "would have" } else { "has" };
+            let text = format!("{name} {has} {}\n", count(args.total, "partition"));
+            Ok(Report::new(topic_value(&info), text))
+        },
+    )
+    .await
 }
 
 async fn trim(args: TrimArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    let topic = admin.describe_topic(&args.topic).await?;
-    let mut partitions = args.partitions;
+    let names = args.topics.resolve(&admin).await?;
+    // Check that all topics exist before prompting.
+    for name in &names {
+        admin.describe_topic(name).await?;
+    }
+    if !args.dry_run && !args.yes {
+        confirm_all(&names, "permanently delete these records")?;
+    }
+    for_each(
+        &names,
+        args.topics.is_single(),
+        args.common.output,
+        async |name| trim_topic(&admin, &args, name).await,
+    )
+    .await
+}
+
+async fn trim_topic(admin: &Admin, args: &TrimArgs, name: &str) -> Result<Report, Failure> {
+    let topic = admin.describe_topic(name).await?;
+    let mut partitions = args.partitions.clone();
     if partitions.is_empty() {
         partitions = topic
             .topic
@@ -507,13 +382,7 @@ async fn trim(args: TrimArgs) -> Result<(), Failure> {
             .map(|info| info.partition)
             .collect();
     }
-    if !args.dry_run && !args.yes {
-        confirm(
-            "topic's name",
-            &args.topic,
-            "permanently delete these records",
-        )?;
-    }
+
     let targets: Vec<_> = partitions
         .into_iter()
         .map(|partition| TrimTarget {
@@ -521,7 +390,20 @@ async fn trim(args: TrimArgs) -> Result<(), Failure> {
             before_offset: args.before,
         })
         .collect();
-    let outcomes = admin.trim(&args.topic, &targets, args.dry_run).await?;
+    let mut outcomes = admin.trim(name, &targets, args.dry_run).await?;
+    // A validation returns the current start.
+    for outcome in outcomes.iter_mut().filter(|_| args.dry_run) {
+        let state = topic
+            .partitions
+            .iter()
+            .find(|state| state.partition == outcome.partition);
+        if let (Ok(start), Some(target)) = (
+            &mut outcome.result,
+            args.before.or(state.map(|state| state.high_watermark)),
+        ) {
+            *start = target.max(*start);
+        }
+    }
     let value = outcomes.iter().map(|outcome| match &outcome.result {
         Ok(start) => json!({"partition": outcome.partition, "log_start_offset": start}),
         Err(error) => json!({
@@ -530,50 +412,82 @@ async fn trim(args: TrimArgs) -> Result<(), Failure> {
             "reason": error.reason.map(|reason| reason.as_str()),
         }),
     });
-    print(args.common.output, &value.collect(), || {
-        let row = |outcome: &timberline_client::TrimOutcome| {
-            let result = match &outcome.result {
-                Ok(start) => start.to_string(),
-                Err(error) => error.to_string(),
-            };
-            vec![outcome.partition.to_string(), result]
+
+    let row = |outcome: &timberline_client::TrimOutcome| {
+        let result = match &outcome.result {
+            Ok(start) => start.to_string(),
+            Err(error) => error.to_string(),
         };
-        columns(
-            &["PARTITION", "START"],
-            &[],
-            outcomes.iter().map(row).collect(),
-        )
-    })?;
-    match outcomes
+        vec![outcome.partition.to_string(), result]
+    };
+    let text = columns(
+        &[
+            "PARTITION",
+            if args.dry_run { "WOULD START" } else { "START" },
+        ],
+        &[],
+        outcomes.iter().map(row).collect(),
+    );
+    let mut report = Report::new(value.collect(), text).nested_in("partitions");
+    report.failure = outcomes
         .into_iter()
         .find_map(|outcome| outcome.result.err())
-    {
-        None => Ok(()),
-        Some(error) if error.reason == Some(timberline_client::Reason::OffsetOutOfRange) => {
-            let failure = Failure::from(timberline_client::Error::from(error));
-            Err(failure.next("Use an offset up to the partition's end, or --all."))
-        }
-        Some(error) => Err(timberline_client::Error::from(error).into()),
-    }
+        .map(|error| {
+            let (reason, failure) = (
+                error.reason,
+                Failure::from(timberline_client::Error::from(error)),
+            );
+            match reason {
+                Some(Reason::OffsetOutOfRange) => {
+                    failure.next("Use an offset up to the partition's end, or --all.")
+                }
+                _ => failure,
+            }
+        });
+    Ok(report)
 }
 
 async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    // Check that the topic exists before prompting.
-    admin.delete_topic(&args.topic, true).await?;
-    if !args.dry_run {
-        if !args.yes {
-            confirm("topic's name", &args.topic, "delete it and all its records")?;
+    let names = match args.if_exists {
+        true => args.topics.find(&admin).await?,
+        false => args.topics.resolve(&admin).await?,
+    };
+    let delete = async |name: &str, dry_run| match admin.delete_topic(name, dry_run).await {
+        Err(error) if args.if_exists && error.reason() == Some(Reason::UnknownTopic) => Ok(false),
+        deleted => deleted.map(|_| true),
+    };
+    // Check that all topics can be deleted before prompting.
+    let mut existing = Vec::new();
+    for name in &names {
+        if delete(name, true).await? {
+            existing.push(name.clone());
         }
-        admin.delete_topic(&args.topic, false).await?;
     }
-    let value = json!({"name": args.topic, "deleted": !args.dry_run});
-    print(args.common.output, &value, || {
-        let done = if args.dry_run {
-            "would delete"
-        } else {
-            "deleted"
+    if !args.dry_run && !args.yes {
+        let action = match existing.len() {
+            1 => "delete it and all its records",
+            _ => "delete them and all their records",
         };
-        format!("{done} {}\n", args.topic)
-    })
+        confirm_all(&existing, action)?;
+    }
+    for_each(
+        &names,
+        args.topics.is_single(),
+        args.common.output,
+        async |name| {
+            let existed = existing.iter().any(|known| known == name)
+                && (args.dry_run || delete(name, false).await?);
+            let text = match (existed, args.dry_run) {
+                (false, _) => format!("{name} does not exist\n"),
+                (true, true) => format!("would delete {name}\n"),
+                (true, false) => format!("deleted {name}\n"),
+            };
+            Ok(Report::new(
+                json!({"name": name, "deleted": existed && !args.dry_run}),
+                text,
+            ))
+        },
+    )
+    .await
 }

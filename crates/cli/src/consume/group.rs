@@ -2,6 +2,7 @@
 //!
 //! Output is flushed before the next poll, so that only printed records are committed.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,17 +14,22 @@ use timberline_client::{
 
 use super::plan::{LeaderlessPartitions, Planner, Ranges};
 use super::printer::Printer;
-use super::{ConsumeArgs, Outages, outage_deadline, sleep_until};
+use super::{ConsumeArgs, Outages, any_leaderless, outage_deadline, sleep_until};
 use crate::failure::Failure;
 use crate::signals::{Signals, listen_while_writing};
 use crate::values::From;
-use crate::waiting::{Watch, leaderless};
+use crate::waiting::Watch;
 
 /// How often an idle member checks whether it has reached the end offsets or cannot start reading a
 /// partition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(super) async fn run(args: &ConsumeArgs, client: &Client, group: &str) -> Result<(), Failure> {
+pub(super) async fn run(
+    args: &ConsumeArgs,
+    client: &Client,
+    group: &str,
+    topics: Vec<String>,
+) -> Result<(), Failure> {
     let reset = match args.from {
         From::Beginning => OffsetReset::Earliest,
         From::End => OffsetReset::Latest,
@@ -35,27 +41,27 @@ pub(super) async fn run(args: &ConsumeArgs, client: &Client, group: &str) -> Res
         }
     };
     let options = GroupOptions::new(group)
-        .topics([&args.topic])
+        .topics(&topics)
         .instance_id(args.instance.clone())
         .offset_reset(reset)
         .fetch(args.fetching());
     let goal = match args.until_end {
-        true => Some(EndOffsets::find(client, &args.topic).await?),
+        true => Some(EndOffsets::find(client, &topics).await?),
         false => None,
     };
     // Install handlers before joining, so that an interrupted member leaves the group.
     let signals = listen_while_writing()?;
     let consumer = client.group_consumer(options).await?;
     let membership = consumer.membership();
-    let (watched, topic, group) = (client.clone(), args.topic.clone(), group.to_owned());
+    let (watched, group) = (client.clone(), group.to_owned());
     let _watch = Watch::start(move || {
-        let (client, topic) = (watched.clone(), topic.clone());
+        let (client, topics) = (watched.clone(), topics.clone());
         let is_away = !membership.borrow().connected;
         let away = is_away.then(|| format!("group {group} has no reachable coordinator"));
         async move {
             match away {
                 Some(away) => Ok(Some(away)),
-                None => leaderless(&client, &topic, &[]).await,
+                None => any_leaderless(&client, &topics, &[]).await,
             }
         }
     });
@@ -83,7 +89,7 @@ pub(super) async fn run(args: &ConsumeArgs, client: &Client, group: &str) -> Res
     Ok(ended?)
 }
 
-/// The end offsets of a topic's partitions when the command started.
+/// The end offsets of the partitions when the command started.
 struct EndOffsets {
     ends: Ranges,
     /// Partitions that had no leader when the command started.
@@ -91,28 +97,34 @@ struct EndOffsets {
 }
 
 impl EndOffsets {
-    async fn find(client: &Client, topic: &str) -> Result<EndOffsets, Failure> {
-        let info = client.metadata(topic).await?;
+    async fn find(client: &Client, topics: &[String]) -> Result<EndOffsets, Failure> {
+        let mut partitions = BTreeSet::new();
+        for topic in topics {
+            let known = client.metadata(topic).await?.partitions;
+            partitions.extend(
+                known
+                    .iter()
+                    .map(|info| TopicPartition::new(topic.as_str(), info.partition)),
+            );
+        }
         let planner = Planner {
             client: client.clone(),
-            topic: topic.to_owned(),
             from: From::End,
             tail: None,
-            until_end: true,
+            until: Some(From::End),
             fetching: ConsumerOptions::default(),
         };
-        let partitions = info.partitions.iter().map(|entry| entry.partition);
-        let (ends, missing) = planner.plan(partitions.collect()).await?;
+        let (ends, missing) = planner.plan(partitions).await?;
         let late = LeaderlessPartitions::start_polling(planner, missing);
         Ok(EndOffsets { ends, late })
     }
 
     /// Whether `position` has reached the partition's end offset.
-    fn is_reached(&self, partition: i32, position: Option<i64>) -> bool {
-        if self.late.missing().contains_key(&partition) {
+    fn is_reached(&self, partition: &TopicPartition, position: Option<i64>) -> bool {
+        if self.late.missing().contains_key(partition) {
             return false;
         }
-        let end = self.ends.get(&partition).and_then(|range| range.to);
+        let end = self.ends.get(partition).and_then(|range| range.to);
         position.is_some_and(|position| position >= end.unwrap_or(0))
     }
 }
@@ -217,8 +229,7 @@ impl Member<'_> {
     }
 
     fn lost_contact(&self) -> Failure {
-        let starting = self.consumer.starting().into_iter();
-        let starting: Vec<i32> = starting.map(|entry| entry.partition).collect();
+        let starting = self.consumer.starting();
         self.outages
             .incomplete_read_failure(self.args, &starting, None)
     }
@@ -229,7 +240,7 @@ impl Member<'_> {
         let held = self.consumer.assignment();
         let is_read = |entry: &TopicPartition| {
             let position = self.consumer.position(&entry.topic, entry.partition);
-            goal.is_reached(entry.partition, position)
+            goal.is_reached(entry, position)
         };
         !held.is_empty() && self.consumer.starting().is_empty() && held.iter().all(is_read)
     }

@@ -10,6 +10,7 @@ mod format;
 mod group;
 mod plan;
 mod printer;
+mod scalar;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io::{self, Write};
@@ -19,19 +20,22 @@ use clap::{Args, ValueEnum};
 use clap_complete::ArgValueCandidates;
 use futures::FutureExt;
 use timberline_client::{
-    Consumer, ConsumerOptions, Error, Isolation, Outage, Position, RecordBatch,
+    Client, Consumer, ConsumerOptions, Error, Isolation, Outage, Position, RecordBatch,
+    TopicPartition,
 };
 
-use crate::complete::{groups, topics};
+use crate::complete::groups;
 use crate::connect::{ClientArgs, RackArgs, fetch_topic};
 use crate::failure::{Failure, UNREACHABLE, cause_of};
 use crate::schema::RegistryUrl;
+use crate::selection::Topics;
 use crate::signals::{Signals, listen_while_writing};
 use crate::values::{From, Separator, parse_duration, parse_from, parse_separator};
 use crate::waiting::{WARN_AFTER, Watch, leaderless, watch_transactions};
 use format::Template;
 use plan::{LeaderlessPartitions, Planner, Ranges};
 use printer::Printer;
+use scalar::Scalar;
 use tokio::sync::watch;
 
 /// Read records.
@@ -44,6 +48,7 @@ use tokio::sync::watch;
   timberline consume greetings --until-end
   timberline consume greetings --from end                        only new records
   timberline consume greetings --from -15m -o jsonl
+  timberline consume --regex 'logs-.*' --from -2h --until -1h    a time window in several topics
   timberline consume greetings --group readers                   as a member of a consumer group
   timberline consume greetings --rack a                          prefer replicas in rack a
   timberline consume greetings --tail 10 --until-end --format '%p/%o %T %k=%v\n'
@@ -55,9 +60,8 @@ Placeholders: %t topic  %p partition  %o offset  %k key  %v value  %h headers (k
   %D timestamp as a date  %K key length  %V value length  %% percent, and the escapes \n \t \r \0 \\ \xNN.
   A null key or value prints as an empty string, and its length as -1.")]
 pub(crate) struct ConsumeArgs {
-    /// The topic.
-    #[arg(add = ArgValueCandidates::new(topics))]
-    topic: String,
+    #[command(flatten)]
+    topics: Topics,
 
     /// Consume as a member of this group, resuming from its committed offsets. A new group starts
     /// at --from (beginning or end).
@@ -80,6 +84,11 @@ pub(crate) struct ConsumeArgs {
     /// --group, transactions that began before those offsets are printed to their end.
     #[arg(short = 'e', long)]
     until_end: bool,
+
+    /// Stop each partition before this OFFSET, or before its first record at or after this TIME.
+    /// Implies --until-end.
+    #[arg(long, value_name = "OFFSET|TIME", value_parser = parse_from, allow_hyphen_values = true, conflicts_with = "group")]
+    until: Option<From>,
 
     /// Stop after N records.
     #[arg(short = 'n', long, value_name = "N")]
@@ -119,6 +128,14 @@ pub(crate) struct ConsumeArgs {
     /// values are printed as bytes, with the reason.
     #[arg(long, conflicts_with = "raw")]
     decode: bool,
+
+    /// Print keys as big-endian numbers, or in hexadecimal.
+    #[arg(long, value_enum, value_name = "TYPE", conflicts_with = "raw")]
+    key_as: Option<Scalar>,
+
+    /// Print values as big-endian numbers, or in hexadecimal.
+    #[arg(long, value_enum, value_name = "TYPE", conflicts_with = "raw")]
+    value_as: Option<Scalar>,
 
     #[command(flatten)]
     registry: RegistryUrl,
@@ -187,32 +204,64 @@ impl ConsumeArgs {
     }
 }
 
-pub(crate) async fn run(args: ConsumeArgs) -> Result<(), Failure> {
-    let client = args.client.connect_in(&args.rack).await?;
-    let _transactions = args
-        .committed
-        .then(|| watch_transactions(&client, &args.topic, &args.partitions));
-    if let Some(group) = &args.group {
-        return group::run(&args, &client, group).await;
+/// Describes the first of the topics that lacks a leader.
+async fn any_leaderless(
+    client: &Client,
+    topics: &[String],
+    partitions: &[i32],
+) -> Result<Option<String>, Error> {
+    for topic in topics {
+        if let Some(problem) = leaderless(client, topic, partitions).await? {
+            return Ok(Some(problem));
+        }
     }
-    let (watched, topic, partitions) =
-        (client.clone(), args.topic.clone(), args.partitions.clone());
+    Ok(None)
+}
+
+pub(crate) async fn run(mut args: ConsumeArgs) -> Result<(), Failure> {
+    args.until_end |= args.until.is_some();
+    match (args.from, args.until) {
+        (From::Time(from), Some(From::Time(until)))
+        | (From::Offset(from), Some(From::Offset(until)))
+            if until < from =>
+        {
+            return Err(Failure::usage("--until is before --from"));
+        }
+        _ => {}
+    }
+    let client = args.client.connect_in(&args.rack).await?;
+    let topics = args.topics.resolve(&client.admin()).await?;
+    let _transactions = Vec::from_iter(
+        topics
+            .iter()
+            .filter(|_| args.committed)
+            .map(|topic| watch_transactions(&client, topic, &args.partitions)),
+    );
+    if let Some(group) = &args.group {
+        return group::run(&args, &client, group, topics).await;
+    }
+    let watched = (client.clone(), topics.clone(), args.partitions.clone());
     let _watch = Watch::start(move || {
-        let (client, topic, partitions) = (watched.clone(), topic.clone(), partitions.clone());
-        async move { leaderless(&client, &topic, &partitions).await }
+        let (client, topics, partitions) = watched.clone();
+        async move { any_leaderless(&client, &topics, &partitions).await }
     });
-    let known = fetch_topic(&client, &args.topic).await?;
-    let known = known.partitions.iter().map(|info| info.partition);
-    let partitions: BTreeSet<i32> = match args.partitions.is_empty() {
-        true => known.collect(),
-        false => args.partitions.iter().copied().collect(),
-    };
+    let mut partitions = BTreeSet::new();
+    for topic in &topics {
+        let known = fetch_topic(&client, topic).await?.partitions;
+        let all = known
+            .iter()
+            .map(|info| &info.partition)
+            .filter(|_| args.partitions.is_empty());
+        partitions.extend(
+            all.chain(&args.partitions)
+                .map(|number| TopicPartition::new(topic.as_str(), *number)),
+        );
+    }
     let planner = Planner {
         client: client.clone(),
-        topic: args.topic.clone(),
         from: args.from,
         tail: args.tail,
-        until_end: args.until_end,
+        until: args.until.or(args.until_end.then_some(From::End)),
         fetching: args.fetching(),
     };
     let (ranges, missing) = planner.plan(partitions).await?;
@@ -249,12 +298,12 @@ struct Reading<'a> {
     /// When the last batch arrived.
     received_at: Instant,
     /// End offsets of the partitions still being read.
-    ends: HashMap<i32, i64>,
+    ends: HashMap<TopicPartition, i64>,
     /// Partitions from which records have been read.
-    begun: HashSet<i32>,
+    begun: HashSet<TopicPartition>,
     /// With --committed: the partition and producer of each partly printed transaction, and an
     /// offset below which it has ended. Compaction may have removed its marker.
-    unfinished: HashMap<(i32, i64), i64>,
+    unfinished: HashMap<(TopicPartition, i64), i64>,
     /// Number of records left to read.
     remaining: u64,
     printer: Printer<'a>,
@@ -265,13 +314,11 @@ struct Reading<'a> {
 impl Reading<'_> {
     /// Starts consuming additional ranges.
     async fn begin(&mut self, ranges: Ranges) -> Result<(), Error> {
-        for (partition, range) in ranges {
+        for (at, range) in ranges {
             if !range.is_empty() {
                 let from = Position::Offset(range.from);
-                self.consumer
-                    .assign(&self.args.topic, partition, from)
-                    .await?;
-                self.ends.insert(partition, range.to.unwrap_or(i64::MAX));
+                self.consumer.assign(&at.topic, at.partition, from).await?;
+                self.ends.insert(at, range.to.unwrap_or(i64::MAX));
             }
         }
         Ok(())
@@ -357,20 +404,23 @@ impl Reading<'_> {
     }
 
     fn lost_contact(&self) -> Failure {
-        let partitions: Vec<i32> = self.late.missing().keys().copied().collect();
+        let partitions: Vec<_> = self.late.missing().keys().cloned().collect();
         self.outages
             .incomplete_read_failure(self.args, &partitions, self.unreachable_error())
     }
 
     async fn print(&mut self, batch: &RecordBatch) -> Result<(), Failure> {
         let partition = batch.partition();
-        self.begun.insert(partition);
-        let end = self.ends.get(&partition).copied().unwrap_or(0);
+        let at = TopicPartition::new(batch.topic().clone(), partition);
+        self.begun.insert(at.clone());
+        let end = self.ends.get(&at).copied().unwrap_or(0);
         let transaction = batch
             .transactional_producer()
             .filter(|_| self.args.committed)
-            .map(|producer| (partition, producer));
-        let is_begun = transaction.is_some_and(|key| self.unfinished.contains_key(&key));
+            .map(|producer| (at.clone(), producer));
+        let mut is_begun = transaction
+            .as_ref()
+            .is_some_and(|key| self.unfinished.contains_key(key));
         for record in batch.records() {
             let record = match record {
                 Ok(record) => record,
@@ -387,9 +437,10 @@ impl Reading<'_> {
                 .print(batch.topic(), partition, &record)
                 .await?;
             self.remaining -= 1;
-            if !is_begun && let Some(key) = transaction {
+            if !is_begun && let Some(key) = transaction.clone() {
                 // A broker delivers a transaction's records only after its marker is committed.
                 let ended = self.consumer.high_watermark(batch.topic(), partition);
+                is_begun = true;
                 self.unfinished.insert(key, ended.unwrap_or(i64::MAX));
             }
         }
@@ -400,17 +451,16 @@ impl Reading<'_> {
         }
         let mut unfinished = self.unfinished.iter();
         if batch.next_offset() >= end
-            && unfinished
-                .all(|((number, _), ended)| *number != partition || batch.next_offset() >= *ended)
+            && unfinished.all(|((other, _), ended)| *other != at || batch.next_offset() >= *ended)
         {
-            self.finish(partition)?;
+            self.finish(&at)?;
         }
         Ok(())
     }
 
-    fn finish(&mut self, partition: i32) -> Result<(), Failure> {
-        self.ends.remove(&partition);
-        self.consumer.unassign(&self.args.topic, partition)?;
+    fn finish(&mut self, at: &TopicPartition) -> Result<(), Failure> {
+        self.ends.remove(at);
+        self.consumer.unassign(&at.topic, at.partition)?;
         Ok(())
     }
 
@@ -427,17 +477,28 @@ impl Reading<'_> {
             && offset < log_start
             && !matches!(self.args.from, From::Offset(_))
         {
+            let at = TopicPartition::new(&**topic, *partition);
             // A log start offset that advances before the first batch needs no warning.
-            if self.begun.contains(partition) {
+            if self.begun.contains(&at) {
                 let _ = writeln!(
                     io::stderr(),
                     "warning: {topic}/{partition}: the records from {offset} to {log_start} were deleted before they were read"
                 );
             }
-            return self.resume_at(*partition, *log_start).await;
+            return self.resume_at(&at, *log_start).await;
         }
-        let (Error::DataDamaged { partition, to, .. } | Error::CorruptBatch { partition, to, .. }) =
-            &error
+        let (Error::DataDamaged {
+            topic,
+            partition,
+            to,
+            ..
+        }
+        | Error::CorruptBatch {
+            topic,
+            partition,
+            to,
+            ..
+        }) = &error
         else {
             return Err(error.into());
         };
@@ -445,19 +506,19 @@ impl Reading<'_> {
             return Err(error.into());
         }
         warn(&error);
-        self.resume_at(*partition, *to).await
+        self.resume_at(&TopicPartition::new(&**topic, *partition), *to)
+            .await
     }
 
     /// Resumes at `to`, or finishes the partition if that is past its range.
-    async fn resume_at(&mut self, partition: i32, to: i64) -> Result<(), Failure> {
+    async fn resume_at(&mut self, at: &TopicPartition, to: i64) -> Result<(), Failure> {
         // The skipped range may contain markers.
-        self.unfinished
-            .retain(|(number, _), _| *number != partition);
-        if self.ends.get(&partition).is_none_or(|&end| to >= end) {
-            return self.finish(partition);
+        self.unfinished.retain(|(other, _), _| other != at);
+        if self.ends.get(at).is_none_or(|&end| to >= end) {
+            return self.finish(at);
         }
         self.consumer
-            .seek(&self.args.topic, partition, Position::Offset(to))
+            .seek(&at.topic, at.partition, Position::Offset(to))
             .await?;
         Ok(())
     }
@@ -501,7 +562,7 @@ impl Outages {
     fn incomplete_read_failure(
         &self,
         args: &ConsumeArgs,
-        missing: &[i32],
+        missing: &[TopicPartition],
         unreachable: Option<&Error>,
     ) -> Failure {
         let last = self.updates.borrow();
@@ -510,12 +571,15 @@ impl Outages {
             if let (Some(group), []) = (&args.group, missing) {
                 return format!("group {group} has no reachable coordinator");
             }
-            let partitions: Vec<String> = missing.iter().map(i32::to_string).collect();
+            let topics = missing.chunk_by(|a, b| a.topic == b.topic).map(|all| {
+                let numbers = Vec::from_iter(all.iter().map(|at| at.partition.to_string()));
+                format!("{}/{}", all[0].topic, numbers.join(","))
+            });
             let cause = match unreachable {
                 Some(error) => format!("is not read: {}", cause_of(error)),
                 None => "has no leader".to_owned(),
             };
-            format!("{}/{} {cause}", args.topic, partitions.join(","))
+            format!("{} {cause}", Vec::from_iter(topics).join(" "))
         });
         let limit = args.client.request_timeout;
         Failure::timed_out(format!(

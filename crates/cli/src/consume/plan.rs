@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use timberline_client::{Client, ConsumerOptions, Error, Isolation, Position};
+use timberline_client::{Client, ConsumerOptions, Error, Isolation, Position, TopicPartition};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -32,35 +32,57 @@ impl Range {
     }
 }
 
-pub(super) type Ranges = BTreeMap<i32, Range>;
+pub(super) type Ranges = BTreeMap<TopicPartition, Range>;
 
-/// Looks up the offset ranges of a topic's partitions.
+/// Looks up the offset ranges of partitions.
 #[derive(Clone)]
 pub(super) struct Planner {
     pub(super) client: Client,
-    pub(super) topic: String,
     pub(super) from: From,
     /// Start this many records before the end, overriding `from`.
     pub(super) tail: Option<u32>,
-    pub(super) until_end: bool,
+    /// Where to stop, unless the partition now ends earlier.
+    pub(super) until: Option<From>,
     pub(super) fetching: ConsumerOptions,
 }
 
 /// Partitions without a reachable leader, with the error for each.
-pub(super) type Missing = BTreeMap<i32, Error>;
+pub(super) type Missing = BTreeMap<TopicPartition, Error>;
 
 impl Planner {
     /// Returns the offset ranges that can be resolved now, and the partitions that have no
     /// reachable leader.
-    pub(super) async fn plan(&self, partitions: BTreeSet<i32>) -> Result<(Ranges, Missing), Error> {
-        let partitions: Vec<i32> = partitions.into_iter().collect();
+    pub(super) async fn plan(
+        &self,
+        partitions: BTreeSet<TopicPartition>,
+    ) -> Result<(Ranges, Missing), Error> {
+        let (mut ranges, mut missing) = (Ranges::new(), Missing::new());
+        for of_topic in Vec::from_iter(partitions).chunk_by(|a, b| a.topic == b.topic) {
+            let numbers = of_topic.iter().map(|at| at.partition).collect();
+            let (found, not_found) = self.plan_topic(&of_topic[0].topic, numbers).await?;
+            ranges.extend(found);
+            missing.extend(not_found);
+        }
+        Ok((ranges, missing))
+    }
+
+    async fn plan_topic(
+        &self,
+        topic: &str,
+        partitions: Vec<i32>,
+    ) -> Result<(Ranges, Missing), Error> {
         // Fetch the end offsets first, so that records produced in the meantime lie beyond those
         // offsets.
         let readable = self
-            .offsets_at(self.fetching.isolation, &partitions, Position::Latest)
+            .offsets_at(
+                topic,
+                self.fetching.isolation,
+                &partitions,
+                Position::Latest,
+            )
             .await?;
         let ends = match self.fetching.isolation {
-            Isolation::ReadCommitted => self.offsets(&partitions, Position::Latest).await?,
+            Isolation::ReadCommitted => self.offsets(topic, &partitions, Position::Latest).await?,
             _ => readable.clone(),
         };
         let position = match (self.tail, self.from) {
@@ -69,10 +91,24 @@ impl Planner {
             (None, From::Offset(offset)) => Position::Offset(offset),
             (None, From::Time(ms)) => Position::Timestamp(ms),
         };
-        let starts = self.offsets(&partitions, position).await?;
-        if let (true, Position::Offset(requested)) = (self.until_end, position) {
-            self.check_within(requested, &partitions, &ends).await?;
+        let starts = self.offsets(topic, &partitions, position).await?;
+        if let (true, Position::Offset(requested)) = (self.until.is_some(), position) {
+            self.check_within(topic, requested, &partitions, &ends)
+                .await?;
         }
+        let limits = match self.until {
+            Some(From::Time(ms)) => {
+                self.offsets(topic, &partitions, Position::Timestamp(ms))
+                    .await?
+            }
+            Some(From::Offset(offset)) => vec![Ok(offset); partitions.len()],
+            Some(From::Beginning) => vec![Ok(0); partitions.len()],
+            Some(From::End) | None => ends.clone(),
+        };
+        let ends = ends
+            .into_iter()
+            .zip(limits)
+            .map(|(end, limit)| Ok::<_, Error>(end?.min(limit?)));
         let (mut ranges, mut missing) = (Ranges::new(), Missing::new());
         for ((partition, start), ends) in partitions
             .into_iter()
@@ -80,9 +116,9 @@ impl Planner {
             .zip(readable.into_iter().zip(ends))
         {
             let (start, readable, end) = match (start, ends) {
-                (Ok(start), (Ok(readable), Ok(end))) => (start, readable, end),
+                (Ok(start), (Ok(readable), Ok(end))) => (start, readable.min(end), end),
                 (Err(error), _) | (_, (Err(error), _) | (_, Err(error))) => {
-                    missing.insert(partition, error);
+                    missing.insert(TopicPartition::new(topic, partition), error);
                     continue;
                 }
             };
@@ -90,7 +126,7 @@ impl Planner {
                 (Some(tail), _) => {
                     // The consumer reports any error when it reads these offsets.
                     let found = self
-                        .tail_start(partition, start..readable, tail as usize)
+                        .tail_start(topic, partition, start..readable, tail as usize)
                         .await;
                     found.unwrap_or(start.max(readable - i64::from(tail)))
                 }
@@ -99,10 +135,11 @@ impl Planner {
                 (None, From::End) => readable,
                 (None, _) => start,
             };
-            let to = self
-                .until_end
-                .then_some(if self.tail.is_some() { readable } else { end });
-            ranges.insert(partition, Range { from, to });
+            let to =
+                self.until
+                    .is_some()
+                    .then_some(if self.tail.is_some() { readable } else { end });
+            ranges.insert(TopicPartition::new(topic, partition), Range { from, to });
         }
         Ok((ranges, missing))
     }
@@ -111,6 +148,7 @@ impl Planner {
     /// offsets without a record, so this reads backwards in growing steps.
     async fn tail_start(
         &self,
+        topic: &str,
         partition: i32,
         log: std::ops::Range<i64>,
         mut count: usize,
@@ -120,7 +158,7 @@ impl Planner {
         while count > 0 && to - log.start > count as i64 {
             let from = (to - step).max(log.start);
             consumer
-                .assign(&self.topic, partition, Position::Offset(from))
+                .assign(topic, partition, Position::Offset(from))
                 .await
                 .ok()?;
             let (mut next, mut last) = (from, VecDeque::new());
@@ -138,7 +176,7 @@ impl Planner {
             if last.len() == count {
                 return last.pop_front();
             }
-            consumer.unassign(&self.topic, partition).ok()?;
+            consumer.unassign(topic, partition).ok()?;
             (count, to, step) = (count - last.len(), from, step.saturating_mul(4));
         }
         Some(if count == 0 { to } else { log.start })
@@ -148,6 +186,7 @@ impl Planner {
     /// reports this.
     async fn check_within(
         &self,
+        topic: &str,
         requested: i64,
         partitions: &[i32],
         ends: &[Result<i64, Error>],
@@ -161,9 +200,11 @@ impl Planner {
         {
             return Ok(());
         }
-        let start = self.offsets(&[partition], Position::Earliest).await?;
+        let start = self
+            .offsets(topic, &[partition], Position::Earliest)
+            .await?;
         Err(Error::OffsetOutOfRange {
-            topic: self.topic.clone(),
+            topic: topic.to_owned(),
             partition,
             offset: requested,
             log_start: start.into_iter().flatten().next().unwrap_or(0),
@@ -173,16 +214,18 @@ impl Planner {
 
     async fn offsets(
         &self,
+        topic: &str,
         partitions: &[i32],
         position: Position,
     ) -> Result<Vec<Result<i64, Error>>, Error> {
-        self.offsets_at(Isolation::ReadUncommitted, partitions, position)
+        self.offsets_at(topic, Isolation::ReadUncommitted, partitions, position)
             .await
     }
 
     /// Returns an offset or a retriable error for each partition.
     async fn offsets_at(
         &self,
+        topic: &str,
         isolation: Isolation,
         partitions: &[i32],
         position: Position,
@@ -195,7 +238,7 @@ impl Planner {
             .client
             .admin()
             .with_isolation(isolation)
-            .offsets_now(&self.topic, &items)
+            .offsets_now(topic, &items)
             .await?;
         let found = found.into_iter().map(|partition| match partition {
             Ok(info) => Ok(Ok(info.offset)),
@@ -225,7 +268,7 @@ impl Drop for LeaderlessPartitions {
 impl LeaderlessPartitions {
     pub(super) fn start_polling(planner: Planner, missing: Missing) -> LeaderlessPartitions {
         let (sender, found) = mpsc::channel(1);
-        let mut left: BTreeSet<i32> = missing.keys().copied().collect();
+        let mut left: BTreeSet<_> = missing.keys().cloned().collect();
         let task = tokio::spawn(async move {
             let mut pause = BACKOFF;
             while !left.is_empty() {

@@ -5,6 +5,7 @@ use std::io::{self, BufWriter, StdoutLock, Write};
 use timberline_client::{BatchRecord, Client};
 
 use super::format::Template;
+use super::scalar::Scalar;
 use super::{ConsumeArgs, RecordFormat};
 use crate::failure::Failure;
 use crate::json::{Decoded, RecordJson};
@@ -30,6 +31,8 @@ pub(super) struct Printer<'a> {
     style: Style<'a>,
     first: bool,
     decoder: Option<Decoder>,
+    /// The formats of keys and values that have no schema.
+    scalars: [Option<Scalar>; 2],
 }
 
 impl<'a> Printer<'a> {
@@ -56,6 +59,7 @@ impl<'a> Printer<'a> {
             _ => Style::Line,
         };
         Ok(Printer {
+            scalars: [args.key_as, args.value_as],
             decoder,
             out: BufWriter::with_capacity(OUTPUT_BYTES, io::stdout().lock()),
             style,
@@ -88,11 +92,21 @@ impl<'a> Printer<'a> {
         partition: i32,
         record: &BatchRecord,
     ) -> Result<(), Failure> {
-        let Some(decoder) = &mut self.decoder else {
-            return Ok(self.write(topic, partition, record, [None, None])?);
+        let mut decoded = match &mut self.decoder {
+            Some(decoder) => {
+                // Small numbers look like schema IDs.
+                let with_key = !matches!(self.style, Style::Line) && self.scalars[0].is_none();
+                Box::pin(decoder.decode(record, [with_key, self.scalars[1].is_none()])).await?
+            }
+            None => [None, None],
         };
-        let decoded = Box::pin(decoder.decode(record, !matches!(self.style, Style::Line))).await?;
-        if matches!(self.style, Style::JsonLine | Style::JsonArray) {
+        let is_json = matches!(self.style, Style::JsonLine | Style::JsonArray);
+        for (part, data) in [&record.key, &record.value].into_iter().enumerate() {
+            if let (Some(scalar), Some(data)) = (self.scalars[part], data) {
+                decoded[part] = Some(scalar.decode(data, is_json));
+            }
+        }
+        if is_json || matches!(decoded, [None, None]) {
             return Ok(self.write(topic, partition, record, decoded)?);
         }
         let (mut shown, offset) = (record.clone(), record.offset);

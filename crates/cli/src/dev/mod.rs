@@ -19,6 +19,7 @@ use timberline_workload::{BASE_PORT, Cluster, ClusterOptions, ProcessState};
 use self::state::{DevBroker, LocalCluster, Locked, read};
 use self::status::Poller;
 use crate::certificates::{self, CertificateSpec, Existing};
+use crate::connect::{overriding_variable, profiles};
 use crate::failure::{ADDRESS_IN_USE, Failure};
 use crate::output::{Format, print, print_text, shell_word};
 use crate::signals::Signals;
@@ -225,6 +226,11 @@ async fn announce(dir: &Path, started: Started, detach: bool) -> Result<(), Fail
         state.login_lines(),
     );
     print_text(&text)?;
+    if let (Ok(Some(name)), None) = (profiles::current(), overriding_variable()) {
+        print_text(&format!(
+            "without that variable, commands use profile {name} instead of this cluster\n"
+        ))?;
+    }
     if detach {
         return Ok(());
     }

@@ -11,6 +11,7 @@ use timberline_client::{
     ResetTarget, ResetTo, TopicSelection,
 };
 
+use super::sources;
 use crate::backup::positions;
 use crate::complete::{groups, topics};
 use crate::confirm::confirm;
@@ -22,7 +23,7 @@ use crate::waiting::open_transaction;
 
 /// Reset a group's offsets. The group must have no members, and is created if it does not exist.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("where").required(true).args(["to", "by", "to_point"]))]
+#[command(group = ArgGroup::new("where").required(true).args(["to", "by", "to_point", "to_group", "to_file"]))]
 #[command(
     after_help = "Examples:\n  timberline group seek billing --to beginning --dry-run\n  timberline group seek billing --topic orders --to -1h\n  timberline group seek billing --topic orders --partition 3 --to 150000\n  timberline group seek billing --by -100\n  timberline group seek billing --to-point -2h\n\nTO is beginning, end, an offset, or a time: RFC 3339 with a zone, @UNIX_TIME, or a relative time such as -15m."
 )]
@@ -38,6 +39,13 @@ pub(super) struct SeekArgs {
     /// Use the offsets that the group had at this restore point: a number or a time.
     #[arg(long, value_name = "POINT|TIME", value_parser = parse_point, allow_hyphen_values = true, conflicts_with = "committed")]
     to_point: Option<PointChoice>,
+    /// Use this group's committed offsets.
+    #[arg(long, value_name = "GROUP", add = ArgValueCandidates::new(groups), conflicts_with = "committed")]
+    to_group: Option<String>,
+    /// Use the offsets in this file, or `-` for standard input. Each line has a topic, a partition
+    /// and an offset, separated by spaces or commas.
+    #[arg(long, value_name = "FILE", conflicts_with = "committed")]
+    to_file: Option<std::path::PathBuf>,
     /// Reset only this topic; repeatable [default: all partitions with committed offsets].
     #[arg(long = "topic", value_name = "TOPIC", add = ArgValueCandidates::new(topics))]
     topics: Vec<String>,
@@ -92,6 +100,25 @@ pub(super) async fn seek(args: SeekArgs) -> Result<(), Failure> {
         let targets = positions::targets(&admin, group, point, selected).await?;
         let outcomes = admin.reset_group_offsets(&args.group, &targets, args.dry_run);
         return print_reset(args.common.output, outcomes.await?, args.dry_run);
+    }
+    let given = match (&args.to_group, &args.to_file) {
+        (Some(group), _) => Some(sources::of_group(&admin, group).await?),
+        (_, Some(path)) => Some(sources::of_file(path)?),
+        _ => None,
+    };
+    if let Some(offsets) = given {
+        let targets = sources::targets(offsets, &args.topics, &args.partitions)?;
+        // One invalid offset must not leave the group with a part of them.
+        let mut outcomes = admin
+            .reset_group_offsets(&args.group, &targets, true)
+            .await?;
+        let applies = !args.dry_run && outcomes.iter().all(|outcome| outcome.result.is_ok());
+        if applies {
+            outcomes = admin
+                .reset_group_offsets(&args.group, &targets, false)
+                .await?;
+        }
+        return print_reset(args.common.output, outcomes, !applies);
     }
     let to = match (args.to, args.by) {
         (Some(to), _) => to.reset_to(),

@@ -334,8 +334,13 @@ impl Feeder<'_> {
             if self.feeding.should_stop() {
                 return Ok(());
             }
-            let record = match &finder {
-                None if self.encodes[1] && line.trim_ascii().is_empty() => continue,
+            let mut record = match &finder {
+                None if self.encodes[1]
+                    && !self.args.tombstones
+                    && line.trim_ascii().is_empty() =>
+                {
+                    continue;
+                }
                 None => template.record(None, line),
                 Some(finder) => {
                     // Concatenated files may contain byte-order marks on any line.
@@ -352,6 +357,9 @@ impl Feeder<'_> {
                     template.record(Some(line.slice(..at)), value)
                 }
             };
+            record
+                .value
+                .take_if(|value| self.args.tombstones && value.is_empty());
             self.send_line(record, &[None, None], lines.number(), lines.number())?;
         }
         if lines.may_use_cr_endings() {

@@ -55,6 +55,7 @@ use sink::{Sink, Transactions};
 #[command(after_help = r"Examples:
   echo hello | timberline produce greetings
   printf 'k1:v1\nk2:v2\n' | timberline produce pairs -K ':'
+  echo k1: | timberline produce pairs -K ':' --tombstones
   timberline consume a --committed --until-end -o jsonl | timberline produce b --format json
   timberline produce prices --transactional-id import < prices.txt
   timberline produce files --file archive.tar --chunk 64KiB")]
@@ -67,6 +68,10 @@ pub(crate) struct ProduceArgs {
     /// value. Escapes: \t \n \xNN.
     #[arg(short = 'K', long, value_name = "SEP", value_parser = parse_separator)]
     key_separator: Option<Separator>,
+
+    /// Write an empty value as null, which deletes its key from a compacted topic.
+    #[arg(short = 'Z', long, conflicts_with_all = ["file", "format"])]
+    tombstones: bool,
 
     /// Input format.
     #[arg(long, value_enum, default_value_t)]
@@ -150,7 +155,7 @@ enum InputFormat {
     /// One record per line.
     #[default]
     Lines,
-    /// JSON records as `consume -o json` or `-o jsonl` writes them, in any layout.
+    /// JSON records as `consume -o json`, `kcat -J` or `rpk topic consume` writes them, in any layout.
     Json,
 }
 

@@ -84,6 +84,8 @@ pub(crate) fn supervise() -> Option<Result<(), Failure>> {
 pub(super) struct Runner {
     program: OsString,
     arguments: Vec<OsString>,
+    /// Variables to set or remove.
+    environment: Vec<(&'static str, Option<String>)>,
     supervisor: ChildStdin,
 }
 
@@ -169,7 +171,10 @@ fn variables(record: &QueueRecord) -> Vec<(String, OsString)> {
 
 impl Runner {
     /// Starts the supervisor. Returns `None` without a command.
-    pub(super) fn start(command: &[OsString]) -> Result<Option<Runner>, Failure> {
+    pub(super) fn start(
+        command: &[OsString],
+        client: &crate::connect::ClientArgs,
+    ) -> Result<Option<Runner>, Failure> {
         let Some((program, arguments)) = command.split_first() else {
             return Ok(None);
         };
@@ -192,6 +197,7 @@ impl Runner {
         Ok(Some(Runner {
             program: program.clone(),
             arguments: arguments.to_vec(),
+            environment: client.inherited(),
             supervisor,
         }))
     }
@@ -229,6 +235,12 @@ impl Runner {
             {
                 command.env_remove(name);
             }
+        }
+        for (name, value) in &self.environment {
+            match value {
+                Some(value) => command.env(name, value),
+                None => command.env_remove(name),
+            };
         }
         command.envs(variables(record));
         let (mut child, mut input) = self.spawn(command).map_err(failed)?;

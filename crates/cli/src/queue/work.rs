@@ -275,7 +275,7 @@ impl Tally {
 }
 
 async fn run(args: &WorkArgs, client: &Client, queue: &QueueConsumer) -> Result<(), Failure> {
-    let runner = Runner::start(&args.command)?;
+    let runner = Runner::start(&args.command, &args.client)?;
     let mut signals = match runner {
         Some(_) => exit_after_second_signal()?,
         None => listen_while_writing()?,

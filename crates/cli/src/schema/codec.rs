@@ -65,12 +65,12 @@ impl Decoder {
     pub(crate) async fn decode(
         &mut self,
         record: &BatchRecord,
-        with_key: bool,
+        [with_key, with_value]: [bool; 2],
     ) -> Result<[Option<Decoded>; 2], Failure> {
         let mut results = [None, None];
         let parts = [
             (Part::Key, record.key.as_ref().filter(|_| with_key)),
-            (Part::Value, record.value.as_ref()),
+            (Part::Value, record.value.as_ref().filter(|_| with_value)),
         ];
         for ((part, data), result) in parts.into_iter().zip(&mut results) {
             let header = record

@@ -19,7 +19,7 @@ impl Decoder {
     pub(crate) async fn decode(
         &mut self,
         _: &BatchRecord,
-        _: bool,
+        _: [bool; 2],
     ) -> Result<[Option<Decoded>; 2], Failure> {
         match *self {}
     }

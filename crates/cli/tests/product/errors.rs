@@ -28,11 +28,7 @@ fn an_unreachable_broker() {
 
 #[test]
 fn unknown_commands_exit_with_code_2() {
-    for words in [
-        &["verify", "replicas"][..],
-        &["bench", "failover"],
-        &["profile"],
-    ] {
+    for words in [&["verify", "replicas"][..], &["bench", "failover"]] {
         run_without_broker(words).fails(2, &["unrecognized subcommand"]);
     }
 }

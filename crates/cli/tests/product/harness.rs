@@ -24,6 +24,7 @@ const END_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) fn binary() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_timberline"));
     // Isolate the test from the developer's environment.
+    command.env("XDG_CONFIG_HOME", env!("CARGO_TARGET_TMPDIR"));
     for (name, _) in std::env::vars() {
         if name.starts_with("TIMBERLINE_") || name == "RUST_LOG" {
             command.env_remove(name);

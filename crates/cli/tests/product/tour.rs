@@ -147,6 +147,7 @@ impl Tour {
                 format!("{}:{path}", program.parent().unwrap().display()),
             )
             .env("XDG_STATE_HOME", self.home.join("state"))
+            .env("XDG_CONFIG_HOME", &self.home)
             .envs(&self.exported);
         shell
     }

@@ -1,0 +1,116 @@
+//! Translates other forms of a JSON record: kcat's, rpk's, and one with a document as its value.
+
+use std::collections::BTreeMap;
+
+use serde::de::{Deserialize, Deserializer, Error, MapAccess, Visitor};
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::{Field, HeaderJson, ParseError, RecordJson};
+
+type Fields<'a> = BTreeMap<&'a str, &'a RawValue>;
+
+const BINARY: &str = "kcat's and rpk's JSON cannot hold this record's binary data; copy such topics with `timberline mirror`";
+
+/// Refuses a repeated field, of which a map would keep only the last.
+struct Distinct<'a>(Fields<'a>);
+
+impl<'a> Deserialize<'a> for Distinct<'a> {
+    fn deserialize<D: Deserializer<'a>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Distinct(Fields::new()))
+    }
+}
+
+impl<'a> Visitor<'a> for Distinct<'a> {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("a record")
+    }
+
+    fn visit_map<M: MapAccess<'a>>(mut self, mut map: M) -> Result<Self, M::Error> {
+        while let Some((name, json)) = map.next_entry()? {
+            if self.0.insert(name, json).is_some() {
+                return Err(M::Error::custom(format!("duplicate field `{name:.100}`")));
+            }
+        }
+        Ok(self)
+    }
+}
+
+/// Like [`RecordJson::parse`]. `None` if the text has none of these forms.
+pub(super) fn parse(text: &[u8]) -> Option<Result<(RecordJson, usize), ParseError>> {
+    let mut objects = serde_json::Deserializer::from_slice(text).into_iter();
+    let binary = || ParseError::Invalid {
+        line: 1,
+        reason: BINARY.to_owned(),
+    };
+    let is_from_kcat = || memchr::memmem::find(text, br#""payload":"#).is_some();
+    let fields = match objects.next()? {
+        Ok(Distinct(fields)) => fields,
+        Err(error) if error.is_eof() => return Some(Err(ParseError::Unfinished)),
+        Err(_) if is_from_kcat() && str::from_utf8(text).is_err() => return Some(Err(binary())),
+        Err(error) => return Some(Err(ParseError::invalid(text, &error))),
+    };
+    // Go writes this escape only for invalid UTF-8.
+    let is_lossy = fields.contains_key("timestamp")
+        && fields
+            .values()
+            .any(|json| json.get().replace(r"\\", "").contains(r"\ufffd"));
+    let record = translate(fields)?;
+    Some(match is_lossy {
+        true => Err(binary()),
+        false => Ok((record, objects.byte_offset())),
+    })
+}
+
+fn translate(mut fields: Fields<'_>) -> Option<RecordJson> {
+    // An application's events may have a timestamp or a payload too.
+    let is_export = fields.contains_key("offset") && fields.contains_key("partition");
+    let mut headers = None;
+    if is_export && fields.contains_key("payload") {
+        fields.retain(|name, _| !["tstype", "broker"].contains(name));
+        headers = fields.remove("headers");
+    }
+    let mut renamed = Fields::new();
+    for (name, json) in fields {
+        let name = match name {
+            "ts" | "timestamp" if is_export && json.get() == "-1" => continue,
+            "ts" | "timestamp" if is_export => "timestamp_ms",
+            "payload" if is_export => "value",
+            other => other,
+        };
+        let name = match (name, json.get().starts_with(['{', '['])) {
+            ("key", true) => "key_json",
+            ("value", true) => "value_json",
+            _ => name,
+        };
+        if renamed.insert(name, json).is_some() {
+            return None;
+        }
+    }
+    let mut record: RecordJson =
+        serde_json::from_str(&serde_json::to_string(&renamed).ok()?).ok()?;
+    if let Some(headers) = headers {
+        record.headers = kcat_headers(headers)?;
+    }
+    Some(record)
+}
+
+/// Names alternate with values.
+fn kcat_headers(json: &RawValue) -> Option<Vec<HeaderJson>> {
+    let items: Vec<Value> = serde_json::from_str(json.get()).ok()?;
+    let header = |pair: &[Value]| {
+        let (key, value) = match pair {
+            [Value::String(key), Value::String(text)] => (key.clone(), Field::Text(text.clone())),
+            [Value::String(key), Value::Null] => (key.clone(), Field::Null),
+            _ => return None,
+        };
+        Some(HeaderJson {
+            key,
+            value,
+            value_base64: None,
+        })
+    };
+    items.chunks(2).map(header).collect()
+}

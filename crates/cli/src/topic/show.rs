@@ -1,0 +1,210 @@
+//! Formats a topic's description and configuration.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+use timberline_client::{
+    CompactionStatus, ConfigEntry, ConfigSource, PartitionInfo, PartitionState, TopicDescription,
+    TopicStorage,
+};
+
+use super::tier;
+use crate::output::{columns, key_values};
+use crate::values::{count, show_size};
+
+/// All partitions, with their state if the leader reported it.
+fn partitions_of(topic: &TopicDescription) -> Vec<(Option<&PartitionState>, &PartitionInfo)> {
+    let state = |number| {
+        let mut states = topic.partitions.iter();
+        states.find(|state| state.partition == number)
+    };
+    let infos = topic.topic.partitions.iter();
+    infos.map(|info| (state(info.partition), info)).collect()
+}
+
+pub(super) fn description_value(storage: &TopicStorage) -> Value {
+    let (topic, compaction) = (&storage.description, &storage.compaction);
+    let partitions: Vec<_> = partitions_of(topic)
+        .into_iter()
+        .map(|(state, info)| {
+            let quarantined = |state: &PartitionState| -> Vec<Value> {
+                let ranges = state.quarantined.iter();
+                ranges
+                    .map(|range| json!({"from": range.from, "to": range.to}))
+                    .collect()
+            };
+            let mut value = json!({
+                "partition": info.partition,
+                "leader": info.leader_id,
+                "leader_epoch": state.map_or(info.leader_epoch, |state| state.leader_epoch),
+                "replicas": info.replicas,
+                "in_sync": info.in_sync,
+                "log_start_offset": state.map(|state| state.log_start_offset),
+                "high_watermark": state.map(|state| state.high_watermark),
+                "size_bytes": state.map(|state| state.size_bytes),
+                "segments": state.map(|state| state.segments),
+                "quarantined": state.map(quarantined),
+                "tier": storage.tier.iter().find(|status| status.partition == info.partition).map(tier::value),
+            });
+            if let Some(status) = compaction
+                .iter()
+                .find(|status| status.partition == info.partition)
+            {
+                value["compaction"] = json!({
+                    "compacted_offset": status.compacted_offset,
+                    "dirty_bytes": status.dirty_bytes,
+                    "saved_bytes": status.saved_bytes,
+                    "pending": status.pending,
+                });
+            }
+            value
+        })
+        .collect();
+    json!({
+        "name": topic.topic.name,
+        "topic_id": topic.topic.topic_id.to_string(),
+        "replication_factor": topic.topic.replication_factor,
+        "internal": topic.topic.internal,
+        "partitions": partitions,
+        "config": config_value(&topic.config),
+    })
+}
+
+pub(super) fn description_table(storage: &TopicStorage, wide: bool) -> String {
+    let (topic, compaction) = (&storage.description, &storage.compaction);
+    let partitions = partitions_of(topic);
+    let reported = || partitions.iter().filter_map(|(state, _)| *state);
+    let size: i64 = reported().map(|state| state.size_bytes).sum();
+    let offsets: i64 = reported()
+        .map(|state| state.high_watermark - state.log_start_offset)
+        .sum();
+    let silent = partitions.len() - reported().count();
+    let sum = |text: String| match silent {
+        0 => text,
+        missing => format!("{text} without {}", count(missing, "partition")),
+    };
+    let mut head = vec![
+        ("topic", topic.topic.name.clone()),
+        ("id", topic.topic.topic_id.to_string()),
+        ("replicas", topic.topic.replication_factor.to_string()),
+        ("offsets", sum(offsets.to_string())),
+        ("size", sum(show_size(size))),
+    ];
+    if !compaction.is_empty() {
+        head.push(("compaction", compaction_text(compaction, size)));
+    }
+    if !storage.tier.is_empty() {
+        head.push(("tiered", tier::summary(&storage.tier)));
+    }
+    let head = key_values(&head);
+    let rows = partitions
+        .iter()
+        .map(|(state, info)| {
+            let damaged = |state: &PartitionState| -> i64 {
+                let ranges = state.quarantined.iter();
+                ranges.map(|range| range.to - range.from).sum()
+            };
+            let cell = |show: &dyn Fn(&PartitionState) -> String| {
+                state.map_or_else(|| "-".to_owned(), show)
+            };
+            vec![
+                info.partition.to_string(),
+                info.leader_id
+                    .map_or("none".to_owned(), |id| id.to_string()),
+                cell(&|state| state.leader_epoch.to_string()),
+                cell(&|state| state.log_start_offset.to_string()),
+                cell(&|state| state.high_watermark.to_string()),
+                cell(&|state| show_size(state.size_bytes)),
+                cell(&|state| state.segments.to_string()),
+                cell(&|state| damaged(state).to_string()),
+            ]
+        })
+        .collect();
+    let headers = [
+        "PARTITION",
+        "LEADER",
+        "EPOCH",
+        "START",
+        "END",
+        "SIZE",
+        "SEGMENTS",
+        "DAMAGED",
+    ];
+    let mut text = format!("{head}\n{}", columns(&headers, &headers, rows));
+    if !storage.tier.is_empty() {
+        text += &tier::table(&storage.tier);
+    }
+    let unreported = partitions.iter().filter(|(state, _)| state.is_none());
+    let leaders: BTreeSet<i32> = unreported.filter_map(|(_, info)| info.leader_id).collect();
+    for id in leaders {
+        text.push_str(&format!(
+            "\nBroker {id} did not respond for its partitions; see `timberline cluster health`.\n"
+        ));
+    }
+    let set = topic
+        .config
+        .iter()
+        .filter(|entry| wide || entry.source == ConfigSource::Topic);
+    let set: Vec<_> = set.cloned().collect();
+    if !set.is_empty() {
+        text.push('\n');
+        text.push_str(&config_table(&set, wide));
+    }
+    text
+}
+
+fn compaction_text(partitions: &[CompactionStatus], size: i64) -> String {
+    let dirty: i64 = partitions.iter().map(|status| status.dirty_bytes).sum();
+    let saved: i64 = partitions.iter().map(|status| status.saved_bytes).sum();
+    let percent = (dirty * 100 / size.max(1)).min(100);
+    let text = format!(
+        "{} dirty ({percent} %), {} saved",
+        show_size(dirty),
+        show_size(saved)
+    );
+    match partitions.iter().filter(|status| status.pending).count() {
+        0 => text,
+        pending => format!("{text}, in progress in {}", count(pending, "partition")),
+    }
+}
+
+fn source_name(source: ConfigSource) -> &'static str {
+    match source {
+        ConfigSource::Default => "default",
+        ConfigSource::Broker => "broker",
+        ConfigSource::Topic => "topic",
+        _ => "unknown",
+    }
+}
+
+pub(super) fn config_value(entries: &[ConfigEntry]) -> Value {
+    let entry = |entry: &ConfigEntry| {
+        json!({
+            "key": entry.key,
+            "value": entry.value,
+            "source": source_name(entry.source),
+            "default_value": entry.default_value,
+            "documentation": entry.documentation,
+        })
+    };
+    entries.iter().map(entry).collect()
+}
+
+pub(super) fn config_table(entries: &[ConfigEntry], wide: bool) -> String {
+    let mut headers = vec!["KEY", "VALUE", "SET BY"];
+    if wide {
+        headers.extend(["DEFAULT", "WHAT IT DOES"]);
+    }
+    let row = |entry: &ConfigEntry| {
+        let mut row = vec![
+            entry.key.clone(),
+            entry.value.clone(),
+            source_name(entry.source).to_owned(),
+        ];
+        if wide {
+            row.extend([entry.default_value.clone(), entry.documentation.clone()]);
+        }
+        row
+    };
+    columns(&headers, &[], entries.iter().map(row).collect())
+}
