@@ -322,19 +322,23 @@ fn a_running_cluster_is_secured_step_by_step() {
     }
 }
 
-/// Runs the first section of `docs/security.md` as written.
+/// Runs the first section of each page as written, in one shell and directory.
 #[test]
-fn the_page_about_security_is_true() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/security.md");
-    let page = std::fs::read_to_string(page).unwrap();
-    let (section, _) = page.split_once("## Set it up").unwrap();
-    let blocks = section.split("```sh\n").skip(1);
-    let script: String = blocks
-        .map(|block| block.split("```").next().unwrap())
-        .collect();
+fn the_walkthroughs_run_one_after_another() {
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+    // The pages must not use the current profile. This suite needs no curl.
+    let mut script =
+        "timberline profile create other --bootstrap 127.0.0.1:1\ncurl() { :; }\n".to_owned();
+    for name in ["security", "tiered-storage", "backup", "schema-registry"] {
+        let page = std::fs::read_to_string(docs.join(format!("{name}.md"))).unwrap();
+        let blocks = page.split("\n## ").nth(1).unwrap().split("```sh\n").skip(1);
+        script.extend(blocks.map(|block| block.split("```").next().unwrap()));
+    }
     let port = base_port();
     let up = format!("dev up --base-port {port}");
-    let script = script.replace("dev up", &up);
+    let script = script
+        .replace(":7071", &format!(":{port}"))
+        .replace("dev up", &up);
     let dir = tempfile::tempdir().unwrap();
     let program = Path::new(env!("CARGO_BIN_EXE_timberline"));
     let path = std::env::var("PATH").unwrap();
@@ -353,15 +357,29 @@ fn the_page_about_security_is_true() {
                 format!("{}:{path}", program.parent().unwrap().display()),
             )
             .env("XDG_STATE_HOME", dir.path().join("state"))
-            .env("TIMBERLINE_BOOTSTRAP", format!("127.0.0.1:{port}"));
-        run(command, b"")
+            .env("XDG_CONFIG_HOME", dir.path());
+        command.stdin(std::process::Stdio::null());
+        crate::harness::finish_within(
+            crate::harness::spawn(command),
+            std::time::Duration::from_secs(300),
+        )
     };
     let ran = shell(&script);
-    let down = shell("timberline dev down");
-    assert_eq!(down.code, 0, "{down:?}");
-    assert!(ran.out.contains("hello"), "{ran:?}");
-    let rejection = "no ACL allows this user to describe topic salaries";
-    ran.fails(1, &[rejection]);
+    shell("timberline dev down");
+    for output in [
+        "hello\n",
+        "100000\n3 brokers are down",
+        "1\n2\n3\n",
+        r#"{"id":1}"#,
+    ] {
+        assert!(ran.out.contains(output), "{output}: {ran:?}");
+    }
+    assert_eq!(ran.err.matches("error:").count(), 1, "{ran:?}");
+    assert!(
+        ran.err
+            .contains("no ACL allows this user to describe topic salaries"),
+        "{ran:?}"
+    );
 }
 
 #[test]
