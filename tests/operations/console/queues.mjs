@@ -81,7 +81,7 @@ export async function queues(page, open, { timberline, ok, HOSTILE }) {
     const data = await (await fetch(`/console/api/queues/${encodeURIComponent(html)}`)).json();
     data.partitions[0].problem = html;
     data.explanation.findings[0].evidence = [html];
-    const root = h("div", null, renderOne(data, { href: () => "#/" }));
+    const root = h("div", null, renderOne(data, { href: () => "#/", visitor: {} }));
     const texts = ['[data-label="held back by"]', ".explanation li"].map((selector) => root.querySelector(selector).textContent);
     return { texts, images: root.querySelectorAll("img").length };
   }, markup);

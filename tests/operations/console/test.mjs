@@ -1,12 +1,13 @@
 // Each page shows what the command line says, live; nothing that comes from a record, a group or a topic runs.
 
 import assert from "node:assert/strict";
-import { execFileSync, spawn } from "node:child_process";
+import { spawn } from "node:child_process";
 import { mkdirSync, readFileSync, statSync, writeFileSync } from "node:fs";
 import net from "node:net";
 import { join } from "node:path";
 
 import { Browser, until } from "./browser.mjs";
+import { freeBase, timberline, told } from "./cluster.mjs";
 import { queues } from "./queues.mjs";
 import { schemas } from "./schemas.mjs";
 import { recordBrowser } from "./records.mjs";
@@ -17,23 +18,6 @@ const HOSTILE = '<img src=x onerror="window.hacked=1">';
 const MIB = 1 << 20;
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const ok = (what) => console.log(`ok: ${what}`);
-
-function timberline(args, input) {
-  return execFileSync(TIMBERLINE, args, { input, encoding: "utf8", maxBuffer: 64 * MIB, stdio: ["pipe", "pipe", "pipe"] });
-}
-const told = (...args) => JSON.parse(timberline([...args, "-o", "json"]));
-
-async function freeBase() {
-  const free = (port) => new Promise((resolve) => {
-    const server = net.createServer().once("error", () => resolve(false));
-    server.listen(port, "127.0.0.1", () => server.close(() => resolve(true)));
-  });
-  for (;;) {
-    const base = 15_000 + Math.floor(Math.random() * 250) * 50;
-    const ports = Array.from({ length: 24 }, (_, at) => free(base + at));
-    if ((await Promise.all(ports)).every(Boolean)) return base;
-  }
-}
 
 const base = await freeBase();
 const http = (broker) => `127.0.0.1:${base + 2 + 10 * (broker - 1)}`;
