@@ -150,13 +150,19 @@ impl Comparison<'_> {
         let mut problems = Vec::new();
         for field in reader {
             self.budget.spend(field.aliases.len())?;
-            let by_alias = || {
-                field
-                    .aliases
-                    .iter()
-                    .find_map(|alias| unclaimed.remove(alias))
-            };
-            let found = match written.get(&field.name).copied().or_else(by_alias) {
+            let by_alias = field
+                .aliases
+                .iter()
+                .filter_map(|alias| unclaimed.remove(alias));
+            let mut sources = written
+                .get(&field.name)
+                .copied()
+                .into_iter()
+                .chain(by_alias);
+            let found = match sources.next() {
+                Some(_) if sources.next().is_some() => vec![Error::of(
+                    "its name and aliases match several of the writer's fields",
+                )],
                 Some(of) => self.types(&field.of, of, depth)?,
                 None if self.reader.has_valid_default(field, &mut self.budget)? => continue,
                 None => vec![Error::of(

@@ -8,9 +8,6 @@ use crate::envelope::write_zigzag;
 use crate::error::{Error, Result, excerpt, fail};
 use crate::limits::{Budget, NESTING_MAX, check_output, descend};
 
-/// A JSON number with more digits may have been rounded by its parser.
-const EXACT_DIGITS_MAX: usize = 15;
-
 struct Writer<'a> {
     named: &'a [Named],
     out: &'a mut Vec<u8>,
@@ -168,11 +165,8 @@ impl Writer<'_> {
             });
         };
         let text = match json {
-            Value::Number(number) if number.is_f64() => number
-                .as_f64()
-                .map(|number| number.to_string())
-                .filter(|text| text.len() <= EXACT_DIGITS_MAX),
-            Value::Number(number) => Some(number.to_string()),
+            // The parser may have rounded any other number.
+            Value::Number(number) if !number.is_f64() => Some(number.to_string()),
             _ => json.as_str().map(str::to_owned),
         };
         let Some(bytes) = text.and_then(|text| parse_decimal(&text, precision, scale)) else {

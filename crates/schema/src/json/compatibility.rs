@@ -231,7 +231,14 @@ impl Comparison<'_> {
         let branches = match claim.part {
             Part::Assertions => return self.assertions(reader, writer, claim),
             Part::AnyOf => &reader.any_of,
-            Part::OneOf => &reader.one_of,
+            Part::OneOf => {
+                // A value that two branches accept is invalid. Without `is_reversed`, that is ignored.
+                require!(
+                    !claim.is_reversed || reader.one_of.len() == 1,
+                    "`oneOf` cannot be compared within `not` or `if`"
+                );
+                &reader.one_of
+            }
         };
         self.budget.spend(branches.len() / 16)?;
         let first = self.last_branch.get(&claim.reader).copied().unwrap_or(0);

@@ -129,6 +129,7 @@ fn a_wide_decimal_is_a_number_and_an_invalid_scale_is_ignored() {
         1999_i16.to_be_bytes()
     );
     assert_eq!(round_trip(&wide, &large), large);
+    assert!(wide.encode(1, None, b"1.000000000000000001").is_err());
     assert_eq!(
         decimal(json!("2")).decode(&crate::envelope(b"a")).unwrap(),
         r#""a""#
@@ -143,6 +144,7 @@ fn a_written_field_serves_only_one_field_of_the_reader() {
         json!({"name": "b", "type": "int", "aliases": ["a"]}),
     );
     assert!(!directions(Avro, record(json!([old])), record(json!([new, old]))).0);
+    assert!(!directions(Avro, record(json!([new, old])), record(json!([new]))).0);
 }
 
 #[test]

@@ -240,3 +240,9 @@ fn keywords_of_later_drafts_have_no_effect() {
         );
     }
 }
+
+#[test]
+fn one_of_does_not_count_as_any_of_in_a_negation() {
+    let old = json!({"not": {"oneOf": [{"type": "integer"}, {"minimum": 0}]}});
+    assert!(!directions(Json, old, json!({"not": {"type": "integer"}})).0);
+}
