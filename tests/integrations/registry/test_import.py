@@ -75,3 +75,10 @@ def test_apicurio_is_imported(cluster):
         assert cluster.query("registry", "import", url) == {"subjects": 3, "versions": 3}
     for kind in ("avro", "protobuf", "json"):
         assert decoded(cluster, kind) == [{"n": 1}]
+
+
+def test_an_import_warns_of_an_unusable_schema(start):
+    source, target = start(), start()
+    source.rest("PUT", "/mode", {"mode": "IMPORT"})
+    source.register("a", "unknown", id=1)
+    assert "schema 1 is served, but cannot be used" in target.run("registry", "import", source.urls()).stderr

@@ -1,6 +1,7 @@
 //! Converts between JSON and the keys and values of records, with schemas from a registry.
 
 use std::collections::HashMap;
+use std::io::Write;
 use std::time::{Duration, Instant};
 
 use reqwest::Method;
@@ -44,6 +45,19 @@ async fn parse(api: &Api, root: Value) -> Result<Result<Schema, String>, Failure
     let parsed = references
         .and_then(|all| Schema::parse(format, text(&root, "schema"), &all.dependencies()?));
     Ok(parsed.map_err(|error| error.to_string()))
+}
+
+/// An import also stores the schemas that only their source can parse.
+pub(crate) async fn warn_if_unusable(api: &Api, version: Value) -> Result<(), Failure> {
+    let id = version["id"].clone();
+    if let Err(cause) = parse(api, version).await? {
+        let _ = writeln!(
+            std::io::stderr(),
+            "warning: schema {id} is served, but cannot be used to decode, validate or compare: {}",
+            crate::output::printable(&cause)
+        );
+    }
+    Ok(())
 }
 
 pub(crate) struct Decoder {

@@ -121,8 +121,21 @@ fn key_of(reference: &Value) -> Option<(String, i64)> {
 fn check_conflicts(source: &Versions, target: &Versions) -> Result<(), Failure> {
     let content = |version: &Value| {
         let schema = text(version, "schema");
-        let schema = serde_json::from_str::<Value>(schema)
-            .unwrap_or_else(|_| String::from_iter(schema.split_whitespace()).into());
+        let schema = serde_json::from_str::<Value>(schema).unwrap_or_else(|_| {
+            // Whitespace counts only in strings.
+            let parts = schema
+                .split(['"', '\''])
+                .zip([false, true].into_iter().cycle());
+            parts
+                .map(|(part, is_string)| {
+                    if is_string {
+                        part.to_owned()
+                    } else {
+                        String::from_iter(part.split_whitespace())
+                    }
+                })
+                .collect()
+        });
         let references = items(&version["references"])
             .iter()
             .map(|one| json!([one["name"], one["subject"], one["version"]]).to_string());
@@ -277,7 +290,16 @@ pub(super) async fn import(
     let counts = (subjects.len(), versions.len());
     let copied = async {
         write_configs(target, &config, &subjects, &kept).await?;
+        let live = Vec::from_iter(
+            versions
+                .values()
+                .filter(|version| version["deleted"] != true)
+                .cloned(),
+        );
         write_versions(target, versions).await?;
+        for version in live {
+            Box::pin(super::warn_if_unusable(target, version)).await?;
+        }
         write_modes(target, &subjects, &kept).await?;
         if read_subjects(source, has_modes).await? != subjects {
             return Err(Failure::failed("the source has changed during the import"));

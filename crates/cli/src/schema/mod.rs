@@ -18,12 +18,12 @@ use serde_json::{Value, json};
 pub(crate) use self::api::RegistryUrl;
 use self::api::{Api, items, segment, text, version_path};
 #[cfg(feature = "registry")]
-pub(crate) use self::codec::{Decoder, Encoder};
+pub(crate) use self::codec::{Decoder, Encoder, warn_if_unusable};
 pub(crate) use self::encoding::EncodingArgs;
 use self::encoding::or_latest;
 use self::file::SchemaFile;
 #[cfg(not(feature = "registry"))]
-pub(crate) use self::no_codec::{Decoder, Encoder};
+pub(crate) use self::no_codec::{Decoder, Encoder, warn_if_unusable};
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;

@@ -40,3 +40,7 @@ impl Encoder {
         match *self {}
     }
 }
+
+pub(crate) async fn warn_if_unusable(_: &Api, _: serde_json::Value) -> Result<(), Failure> {
+    Ok(())
+}
