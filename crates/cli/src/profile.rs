@@ -105,7 +105,12 @@ pub(crate) fn run(args: ProfileArgs) -> Result<(), Failure> {
         ProfileCommand::List { output } => list(output)?,
         ProfileCommand::Delete { name } => {
             profiles::delete(&name)?;
-            print_text(&format!("deleted profile {name}\n"))?;
+            let note = if profiles::current()?.is_none() {
+                "; there is no current profile"
+            } else {
+                ""
+            };
+            print_text(&format!("deleted profile {name}{note}\n"))?;
         }
     }
     if let (Some(name), Some(variable)) = (profiles::current()?, overriding_variable()) {

@@ -51,6 +51,9 @@ fn resolve(flags: ClientFlags, matches: &ArgMatches) -> Result<ClientArgs, Failu
     }
     let mut args = ClientArgs {
         profile: name.clone(),
+        has_overrides: ["bootstrap", "user", "tls_certificate"]
+            .into_iter()
+            .any(is_flag),
         bootstrap: flags.bootstrap,
         request_timeout: flags.request_timeout,
         tls: flags.tls,
@@ -72,7 +75,7 @@ fn resolve(flags: ClientFlags, matches: &ArgMatches) -> Result<ClientArgs, Failu
     }
     login.is_from_profile = true;
     // A flag that names another identity replaces the profile's.
-    if !is_flag("user") {
+    if !is_flag("user") || login.user == profile.user && !is_flag("tls_certificate") {
         login.user = None;
         if !is_flag("tls_certificate") {
             login.secret = if profile.user.is_some() {
@@ -91,14 +94,24 @@ fn resolve(flags: ClientFlags, matches: &ArgMatches) -> Result<ClientArgs, Failu
 
 impl ClientArgs {
     /// The variables to set or remove, so that a child's commands do not use another profile.
-    pub(crate) fn inherited(&self) -> Vec<(&'static str, Option<String>)> {
+    pub(crate) fn inherited(&self) -> Result<Vec<(&'static str, Option<String>)>, Failure> {
         let has_other =
             variable(PROFILE).is_some() || profiles::current().is_ok_and(|name| name.is_some());
-        match &self.profile {
+        Ok(match &self.profile {
+            Some(name) if self.has_overrides => {
+                let message = format!(
+                    "the command would inherit profile {name} without the flags that override it"
+                );
+                return Err(Failure::usage(message).next("Create a profile with those settings."));
+            }
             Some(name) => vec![(PROFILE, Some(name.clone())), (BOOTSTRAP, None)],
             None if has_other => vec![(PROFILE, None), (BOOTSTRAP, Some(self.bootstrap.clone()))],
-            None => Vec::new(),
-        }
+            // A profile may become the current one later.
+            None => vec![(
+                BOOTSTRAP,
+                variable(BOOTSTRAP).or(Some(super::DEFAULT_BOOTSTRAP.to_owned())),
+            )],
+        })
     }
 
     /// The connection of a command without flags.

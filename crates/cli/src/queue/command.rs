@@ -197,7 +197,7 @@ impl Runner {
         Ok(Some(Runner {
             program: program.clone(),
             arguments: arguments.to_vec(),
-            environment: client.inherited(),
+            environment: client.inherited()?,
             supervisor,
         }))
     }

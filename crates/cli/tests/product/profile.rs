@@ -66,6 +66,11 @@ fn a_command_uses_a_profile_or_the_variables_but_not_both() {
         .out,
         "b\n"
     );
+    run(
+        &format!("queue work b --profile a --bootstrap {} -- true", b.grpc()),
+        &[],
+    )
+    .fails(2, &["would inherit"]);
     run("profile delete a", &[]).ok();
     run("topic list --profile a", &[]).fails(2, &["no profile named a"]);
     run("profile use ../b", &[]).fails(2, &["name"]);
