@@ -265,6 +265,15 @@ pub(crate) async fn run(mut args: ConsumeArgs) -> Result<(), Failure> {
         fetching: args.fetching(),
     };
     let (ranges, missing) = planner.plan(partitions).await?;
+    if let Some(From::Offset(offset)) = args.until
+        && offset >= crate::values::SECONDS.start
+        && ranges.values().all(|range| range.to < Some(offset))
+    {
+        let _ = writeln!(
+            io::stderr(),
+            "warning: no partition reaches offset {offset}; a Unix time is written @{offset}"
+        );
+    }
     let consumer = client.consumer(args.fetching()).await?;
     let mut reading = Reading {
         outages: Outages::new(consumer.outages()),

@@ -112,6 +112,17 @@ pub(super) async fn seek(args: SeekArgs) -> Result<(), Failure> {
         let mut outcomes = admin
             .reset_group_offsets(&args.group, &targets, true)
             .await?;
+        for (outcome, target) in outcomes.iter_mut().zip(&targets) {
+            if let Err(error) = &mut outcome.result {
+                outcome.topic.clone_from(&target.topic);
+                outcome.partition = target.partitions[0];
+                if error.reason == Some(Reason::OffsetOutOfRange) {
+                    error
+                        .message
+                        .insert_str(0, &format!("{}/{}: ", outcome.topic, outcome.partition));
+                }
+            }
+        }
         let applies = !args.dry_run && outcomes.iter().all(|outcome| outcome.result.is_ok());
         if applies {
             outcomes = admin

@@ -60,6 +60,13 @@ fn parse(text: &str) -> Result<Offsets, String> {
         let words = content.split(|at: char| at.is_whitespace() || ",;\"\u{feff}".contains(at));
         let entry = match Vec::from_iter(words.filter(|word| !word.is_empty()))[..] {
             [] => continue,
+            _ if content
+                .trim_end_matches([',', ';'])
+                .replace(';', ",")
+                .contains(",,") =>
+            {
+                None
+            }
             [_, heading, _] if heading.eq_ignore_ascii_case("partition") => continue,
             [topic, partition, offset] => partition
                 .parse()
@@ -130,6 +137,7 @@ mod tests {
             "t 1",
             "t,1,\"5,000\"",
             "t 1 -1",
+            "t,,\"0,005\"",
             "t 1 1.2E+09",
             "t 1 5\nt 1 6",
         ] {

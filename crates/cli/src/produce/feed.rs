@@ -414,7 +414,7 @@ impl Feeder<'_> {
             return Err(bad_line(
                 line,
                 line,
-                "a decoded key needs --key-subject, and a decoded value --encode or --subject",
+                "a decoded key needs --key-subject, and a decoded value --encode or --subject; to copy the bytes, consume without --decode, --key-as and --value-as",
             ));
         }
         let source = json.source().map(str::to_owned);
