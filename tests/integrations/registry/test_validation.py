@@ -110,3 +110,12 @@ def test_decoding_and_encoding_keep_the_protobuf_message(cluster):
     exported = cluster.command("consume", "t", "-e", "--decode", "-o", "jsonl")
     cluster.run("produce", "t", "--format", "json", "--encode", stdin=exported).check_returncode()
     assert cluster.command("consume", "t", "-e", "--raw").encode() == 2 * cancelled
+
+
+def test_a_search_by_field_reports_what_it_cannot_decode(cluster):
+    cluster.register("t-value", record("R", n="int"))
+    cluster.create_topic("t", 1, {})
+    send(producer(cluster), "t", framed(1, b"\2"), framed(1, b"\4"), framed(9, b"\4"))
+    _, found = call(cluster.port(1, HTTP), "GET", "/console/api/topics/t/records?where=n%3D2")
+    assert [one["offset"] for one in found["records"]] == [1]
+    assert found["decoding_error"].startswith("schema 9")

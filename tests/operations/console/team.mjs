@@ -182,7 +182,7 @@ async function administers(admin, copy) {
 async function previewsAreExact(alice) {
   const act = async (name, request) => (await alice.request(`actions/${name}`, request))[1];
   for (const [name, request, meanwhile] of [
-    ["configure-topic", { topic: "team-orders", set: { "retention.ms": "60000" } }, "topic config team-orders --set retention.ms=-1"],
+    ["configure-topic", { topic: "team-orders", set: { "retention.ms": "60000" } }, "topic config team-orders --set retention.bytes=1000000"],
     ["reset-offsets", { group: "team-b", topic: "team-orders", to: "end" }, "group seek team-b --topic team-orders --to 1"],
   ]) {
     const { confirmed } = await act(name, request);
@@ -193,9 +193,14 @@ async function previewsAreExact(alice) {
   run(`produce ${queue}`, "1");
   shell(`timberline queue work ${queue} -n 1 -- sh -c 'exit 65'`);
   await until("the dead letter", () => told("queue", "describe", queue).awaiting_redrive === 1);
+  const skip = { queue, missing: "skip" };
+  const outdated = (await act("redrive", skip)).confirmed;
   run(`topic trim ${queue} --all --yes`);
+  assert.match((await act("redrive", { ...skip, confirmed: outdated })).error.message, /out of date/);
   assert.equal((await act("redrive", { queue })).confirmed, null);
-  assert.match((await act("redrive", { queue, missing: "skip" })).warnings[0], /^1 dead letter .* skipped/);
+  const { warnings, confirmed } = await act("redrive", skip);
+  assert.match(warnings[0], /^1 dead letter .* skipped/);
+  assert.deepEqual((await act("redrive", { ...skip, confirmed })).warnings, ["Skipped 1 dead letter."]);
   assert.match((await act("delete-topic", { topic: `${queue}-dead` })).warnings[1], /dead letters/);
   ok("an outdated preview is refused, and previews name the dead letters that would be lost");
 }

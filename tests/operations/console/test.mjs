@@ -84,6 +84,11 @@ async function test() {
   assert.equal(await page.run(() => document.querySelectorAll('.chip.leader[title^="orders / "]').length), 6);
   ok("racks: leaders and replicas are those of `cluster brokers`");
 
+  if (PICTURES) {
+    // The other tests leave warnings on the pages.
+    await pictures(page, url);
+    return killed(page, url);
+  }
   await keyboard(page);
   await pages(page, url);
   await records(page, url);
@@ -91,7 +96,6 @@ async function test() {
   await schemas(page, (path) => open(page, url, path), { timberline, ok, HOSTILE });
   await narrow(page, url);
   await readOnly(page);
-  if (PICTURES) await pictures(page, url);
   await recordBrowser(page, (path) => open(page, url, path), { timberline, load, ok, HOSTILE });
   await killed(page, url);
   await neverRead();

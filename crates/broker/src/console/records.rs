@@ -43,6 +43,8 @@ struct List {
     partitions_count: usize,
     /// Number of records examined.
     scanned: i64,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    decoding_error: String,
 }
 
 /// The result for one partition.
@@ -223,6 +225,7 @@ pub(super) async fn list(
         partitions: Vec::new(),
         partitions_count: count,
         scanned: 0,
+        decoding_error: String::new(),
     };
     for (number, response) in join_all(requests).await {
         match response {
@@ -286,6 +289,9 @@ impl List {
             first: response.first_offset,
             error: None,
         });
+        if self.decoding_error.is_empty() {
+            self.decoding_error = response.decoding_error;
+        }
         self.scanned += response.scanned.unwrap_or(0);
         for record in response.records {
             let headers = record.headers.into_iter();

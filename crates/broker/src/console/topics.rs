@@ -57,19 +57,22 @@ struct Row {
 #[derive(Clone, Serialize)]
 struct SlowestGroup {
     group: String,
-    lag: i64,
+    lag: Option<i64>,
     lag_ms: i64,
 }
 
-/// A group's lag in one topic; `None` if the group does not consume it or the lag is unknown.
-fn lag_in(group: &GroupHistory, topic: &str) -> Option<(i64, i64)> {
+/// A group's lag in one topic; `None` if the group does not consume it.
+fn lag_in(group: &GroupHistory, topic: &str) -> Option<(Option<i64>, i64)> {
     let own = group
         .last
         .partitions
         .iter()
         .filter(|entry| entry.topic == topic);
-    let known = own.filter_map(|entry| Some((entry.lag?, entry.lag_ms.unwrap_or(0))));
-    known.reduce(|(lag, ms), (more, also)| (lag + more, ms.max(also)))
+    let lag_ms = own.clone().map(|entry| entry.lag_ms.unwrap_or(0)).max()?;
+    let lag = own.clone().filter_map(|entry| entry.lag).sum();
+    // The sum is a lower bound if some lag is unknown, and 0 would then be false.
+    let is_known = lag > 0 || own.clone().all(|entry| entry.lag.is_some());
+    Some((is_known.then_some(lag), lag_ms))
 }
 
 /// For each topic, the number of groups and the one with the highest lag.
@@ -87,7 +90,9 @@ fn slowest_group_by_topic<'a>(
             let Some((lag, lag_ms)) = lag_in(group, topic) else {
                 continue;
             };
-            let less = |known: &SlowestGroup| (known.lag_ms, known.lag) < (lag_ms, lag);
+            let less = |known: &SlowestGroup| {
+                (known.lag_ms, known.lag != Some(0), known.lag) < (lag_ms, lag != Some(0), lag)
+            };
             if worst.as_ref().is_none_or(less) {
                 let group = id.clone();
                 *worst = Some(SlowestGroup { group, lag, lag_ms });

@@ -541,6 +541,9 @@ pub struct ConsoleBrowseResponse {
     /// request's fields 11 to 13.
     #[prost(int64, optional, tag = "6")]
     pub first_offset: ::core::option::Option<i64>,
+    /// Why a record that the search has passed over could not be decoded.
+    #[prost(string, tag = "7")]
+    pub decoding_error: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConsoleRecord {

@@ -11,7 +11,7 @@ use timberline_state::queues::settings::DEAD_LETTER_TOPIC;
 
 use super::command::Command;
 use super::topics::previewed;
-use super::{Report, count};
+use super::{Report, check_unchanged, count};
 use crate::console::jobs::{key_text, state_of};
 use crate::console::topics::find_topic;
 
@@ -130,8 +130,9 @@ pub(super) struct Redrive {
     key: Option<String>,
     reason: Option<String>,
     missing: Option<Missing>,
-    /// The dead-letter topic's ID, and the offset at which the preview ended in each partition.
-    confirmed: Option<(Vec<u8>, Vec<i64>)>,
+    /// The dead-letter topic's ID, the offset at which the preview ended in each partition, and the
+    /// number of missing originals.
+    confirmed: Option<(Vec<u8>, Vec<i64>, i64)>,
 }
 
 /// What to do with a dead letter whose original is gone, other than to stop.
@@ -178,9 +179,11 @@ impl Redrive {
         let (mut report, mut ends) = (Report::default(), vec![0; topic.partitions.len()]);
         let (mut matched, mut unknown_keys, mut missing) = (0, 0, 0);
         'partitions: for (partition, next) in (0..).zip(&mut ends) {
-            let mut end = None;
+            let previewed = self.confirmed.as_ref();
+            let mut end =
+                previewed.map(|(_, ends, _)| ends.get(partition as usize).copied().unwrap_or(0));
             while end.is_none_or(|end| *next < end) {
-                if began.elapsed() > PREVIEW_TIME_MAX {
+                if began.elapsed() > previewed.map_or(PREVIEW_TIME_MAX, |_| REDRIVE_TIME_MAX) {
                     report.warnings.push(
                         "Not all dead letters were examined. The command covers them all."
                             .to_owned(),
@@ -232,7 +235,8 @@ impl Redrive {
             .flag("republish", self.missing == Some(Missing::Republish))
             .flag("skip-missing", self.missing == Some(Missing::Skip))
             .line();
-        report.confirmed = json!((matched + missing > 0).then_some((topic.id.as_bytes(), ends)));
+        report.confirmed =
+            json!((matched + missing > 0).then_some((topic.id.as_bytes(), ends, missing)));
         Ok(report)
     }
 
@@ -289,7 +293,11 @@ pub(super) async fn redrive(cluster: &Overview, form: Redrive) -> Result<Report,
     let setting = setting.ok_or_else(no_dead_letter_topic)?;
     match &form.confirmed {
         None => form.preview(cluster, &setting.value).await,
-        Some((id, ends)) => {
+        Some((id, ends, _)) => {
+            if form.missing.is_some() {
+                let now = form.preview(cluster, &setting.value).await?;
+                check_unchanged(&json!(form.confirmed), &now.confirmed)?;
+            }
             previewed(cluster, &setting.value, id)?;
             Ok(form.perform(cluster, ends).await)
         }

@@ -35,7 +35,7 @@ pub(super) struct Configure {
     set: BTreeMap<String, String>,
     #[serde(default)]
     reset: Vec<String>,
-    /// The topic's ID and the preview's rows.
+    /// The topic's ID and all its settings at the preview.
     confirmed: Option<serde_json::Value>,
 }
 
@@ -145,7 +145,8 @@ pub(super) async fn configure(cluster: &Overview, form: Configure) -> Result<Rep
             .option("set", pairs(&form.set))
             .option("reset", &form.reset)
             .line();
-        report.confirmed = json!([id.as_bytes(), report.rows]);
+        let settings = Vec::from_iter(before.iter().map(|entry| (&entry.key, &entry.value)));
+        report.confirmed = json!([id.as_bytes(), settings]);
     }
     if let Some(confirmed) = &form.confirmed {
         check_unchanged(confirmed, &report.confirmed)?;

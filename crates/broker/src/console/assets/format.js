@@ -76,6 +76,6 @@ const FACTORS = { B: 1, KiB: 2 ** 10, MiB: 2 ** 20, GiB: 2 ** 30, TiB: 2 ** 40, 
  */
 export function magnitude(text) {
   if ([NOTHING, "null", "none"].includes(text)) return text === "none" ? 0 : -Infinity;
-  const found = /^(-?\d[\d,]*(?:\.\d+)?)(?: (B|.iB|ms|[smhd])(?: (\d+) ([smh]))?)?(?:$|\/s| [·×] | of )/.exec(text);
+  const found = /^(-?\d[\d,]*(?:\.\d+)?(?:[eE][-+]?\d+)?)(?: (B|.iB|ms|[smhd])(?: (\d+) ([smh]))?)?(?:$|\/s| [·×] | of )/.exec(text);
   return found ? found[1].replaceAll(",", "") * (FACTORS[found[2]] ?? 1) + (found[3] ?? 0) * (FACTORS[found[4]] ?? 0) : undefined;
 }

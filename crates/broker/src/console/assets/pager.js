@@ -32,6 +32,7 @@ export class Pager {
     const positions = cursors.map(({ partition, offset }) => (offset === undefined ? partition : `${partition}:${offset}`));
     const found = await get({ ...this.query, cursors: positions.join(","), limit });
     this.scanned += found.scanned;
+    this.decodingError ??= found.decoding_error;
     found.partitions.forEach((range, at) => {
       const cursor = cursors[at];
       const rows = found.records.filter((row) => row.partition === cursor.partition);

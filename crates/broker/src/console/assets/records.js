@@ -50,7 +50,7 @@ function searchForm(numbers, context) {
   const search = (name, placeholder) => h("input", { type: "search", name, placeholder, maxlength: 1000, autocomplete: "off", "data-filter": name === "value" });
   const fields = {
     value: search("value", "contains  ( / )"),
-    where: search("where", "customer.id = 7 && cents > 100"),
+    where: search("where", "user.id = 7 && cents > 100"),
     key: search("key", ""),
     match: select("match", [["", "contains"], ["exact", "equals"]]),
     header: search("header", "name=text"),
@@ -70,7 +70,9 @@ function searchForm(numbers, context) {
     if (fields[name].selectedIndex < 0) fields[name].value = initial;
   }
   if (context.query.has("offset")) [fields.show.value, fields.at.value] = ["offset", context.query.get("offset")];
-  time.value = localTime(Number(context.query.get("time_ms") ?? Date.now() - 900_000));
+  const initialMs = Number(context.query.get("time_ms") ?? Math.floor(Date.now() / 1000 - 900) * 1000);
+  time.value = localTime(initialMs);
+  const initialTime = time.value;
 
   const update = () => {
     const from = fields.show.value;
@@ -80,7 +82,8 @@ function searchForm(numbers, context) {
   };
   fields.show.onchange = fields.partition.onchange = update;
   update();
-  const timeMs = () => new Date(time.value).getTime();
+  // A local time is ambiguous when the clocks go back.
+  const timeMs = () => (time.value === initialTime ? initialMs : new Date(time.value).getTime());
   return {
     fields,
     follow,
@@ -128,6 +131,7 @@ export function browser(data, context) {
   let pager, controller, timer;
 
   const display = () => show(result, notices("warn", pager?.errors ?? []),
+    pager?.decodingError && notices("warn", [`Some records were searched only as bytes, because they could not be decoded: ${pager.decodingError}`]),
     records.length === 0 ? h("p", { class: "quiet" }, "No records on this page.") : sortable(h("div", null, table(topic, records, form.formats(), context))));
 
   // Runs one task at a time. The task returns the status text.

@@ -36,7 +36,7 @@ function sort(element) {
   });
   let compare = (a, b) => COLLATOR.compare(a.text, b.text);
   if (rows.some(({ isHex }) => isHex)) compare = (a, b) => (a.text > b.text) - (a.text < b.text);
-  else if (rows.every(({ number }) => number !== undefined)) compare = (a, b) => a.number - b.number;
+  else if (rows.every(({ number }) => number !== undefined)) compare = (a, b) => a.number - b.number || (a.number < 0 ? -1 : 1) * COLLATOR.compare(a.text, b.text);
   rows.sort((a, b) => sign * compare(a, b) || a.row.dataset.position - b.row.dataset.position);
   element.tBodies[0].append(...rows.map(({ row }) => row));
 }

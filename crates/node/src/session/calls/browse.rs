@@ -46,6 +46,7 @@ pub(super) async fn browse(
     let decoder = Box::pin(session.node.registry.decoder(Arc::new(session.clone()))).await;
     let mut scan = Scan {
         filter: Filter::new(&request)?,
+        decoding_error: String::new(),
         decoder,
         history: session.node.replicas.tier.lookups().history(&partition),
         partition,
@@ -59,6 +60,7 @@ pub(super) async fn browse(
 
 struct Scan {
     filter: Filter,
+    decoding_error: String,
     decoder: Option<Decoder>,
     history: History,
     partition: Arc<Partition>,
@@ -113,6 +115,7 @@ impl Scan {
             records,
             next_offset,
             first_offset: Some(from),
+            decoding_error: std::mem::take(&mut self.decoding_error),
             high_watermark: ends.high_watermark,
             log_start_offset: ends.log_start,
             scanned: Some(self.scanned),
@@ -201,6 +204,8 @@ impl Scan {
                             ..record
                         });
                         found.drain(..found.len().saturating_sub(limit));
+                    } else if let Some(error) = self.filter.obstacle(decoded) {
+                        self.decoding_error = error;
                     }
                 }
             }

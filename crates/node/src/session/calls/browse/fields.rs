@@ -43,9 +43,35 @@ fn word(text: &mut &str, ends: &str) -> Option<(String, bool)> {
     (!bare.is_empty()).then(|| (bare.to_owned(), false))
 }
 
+/// Whether a number without an exponent is negative, and a key that orders its magnitude exactly.
+fn digits(text: &str) -> Option<(bool, (usize, &str, &str))> {
+    let unsigned = text.strip_prefix('-').unwrap_or(text);
+    let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
+    let is_number = !whole.is_empty()
+        && whole
+            .bytes()
+            .chain(fraction.bytes())
+            .all(|byte| byte.is_ascii_digit());
+    let (whole, fraction) = (
+        whole.trim_start_matches('0'),
+        fraction.trim_end_matches('0'),
+    );
+    is_number.then_some((
+        unsigned != text && (whole, fraction) != ("", ""),
+        (whole.len(), whole, fraction),
+    ))
+}
+
 fn compare_numbers(left: &str, right: &str) -> Option<Ordering> {
-    if let (Ok(left), Ok(right)) = (left.parse::<i128>(), right.parse()) {
-        return Some(left.cmp(&right));
+    if let (Some((is_negative, left)), Some((is_other_negative, right))) =
+        (digits(left), digits(right))
+    {
+        let order = if is_negative {
+            right.cmp(&left)
+        } else {
+            left.cmp(&right)
+        };
+        return Some(is_other_negative.cmp(&is_negative).then(order));
     }
     let float = |text: &str| text.parse::<f64>().ok().filter(|number| number.is_finite());
     float(left)?.partial_cmp(&float(right)?)
@@ -173,6 +199,7 @@ mod tests {
             "day >= 2026-04-30",
             "items",
             "code != 7",
+            "id < 9007199254740993.01 && id > -1",
             "who ~ Müller",
         ] {
             assert!(holds(text, VALUE) && !holds(text, b"text"), "{text}");

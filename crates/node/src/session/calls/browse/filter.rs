@@ -23,6 +23,20 @@ impl Filter {
         })
     }
 
+    /// Why a key or value that is searched could not be decoded.
+    pub(super) fn obstacle(&self, [key, value]: Decoded) -> Option<String> {
+        let request = &self.request;
+        let key =
+            key.filter(|_| !request.key_contains.is_empty() || !request.key_equals.is_empty());
+        let value = value
+            .filter(|_| !request.value_contains.is_empty() || !request.value_fields.is_empty());
+        value
+            .into_iter()
+            .chain(key)
+            .map(|part| part.error)
+            .find(|error| !error.is_empty())
+    }
+
     pub(super) fn matches(&self, record: &Record, [key, value]: &Decoded) -> bool {
         let request = &self.request;
         let (key, value) = (forms(&record.key, key), forms(&record.value, value));
