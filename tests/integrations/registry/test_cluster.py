@@ -62,6 +62,8 @@ def test_ids_survive_failover_import_mirror_and_restore(start, tmp_path_factory)
     wait_for("a restore point", lambda: source.run("backup", "create").returncode == 0)
     restored = start(1, {"tier.url": tmp_path_factory.mktemp("store")})
     restored.command("cluster", "restore", source.query("backup", "list")["url"], "--force", "--wait")
+    plan = restored.run("topic", "restore", "_schemas", "--as", "_copy", "--from", source.query("backup", "list")["url"], "--dry-run")
+    assert "may mean other schemas" in plan.stdout + plan.stderr
     restored.command("topic", "restore", "_schemas", "--as", "_copy")
     assert restored.query("registry", "status")["topic"] == "_schemas"
 
@@ -165,3 +167,11 @@ def test_one_text_has_a_guid_for_each_format(cluster):
     ids = [cluster.register(kind, {"type": "array", "items": {"type": "string", "a": 1}}, schemaType=kind) for kind in ("AVRO", "JSON")]
     headers = {"Confluent-Accept-Unknown-Properties": "true"}
     assert len({call(cluster.registry_port(), "GET", f"/schemas/ids/{one}", **headers)[1]["guid"] for one in ids}) == 2
+
+
+def test_an_empty_topic_is_not_promoted_beside_an_earlier_registry(cluster):
+    cluster.register("a", "int")
+    cluster.command("registry", "disable")
+    cluster.create_topic("new", 1, {"cleanup.policy": "compact"})
+    cluster.command("registry", "enable", "--topic", "new")
+    assert "_schemas has also been" in cluster.run("registry", "promote").stderr

@@ -247,6 +247,31 @@ fn kept_subjects<'a>(
     Ok(kept)
 }
 
+/// Lists omit the subjects that the user may not read, but their IDs are refused.
+async fn check_none_hidden(source: &Api, versions: &Versions, highest: u64) -> Result<(), Failure> {
+    const PROBES_MAX: usize = 1000;
+    let listed = BTreeSet::from_iter(
+        versions
+            .values()
+            .filter_map(|version| version["id"].as_u64()),
+    );
+    for id in (1..=highest)
+        .filter(|id| !listed.contains(id))
+        .take(PROBES_MAX)
+    {
+        let response = source
+            .request(Method::GET, &format!("/schemas/ids/{id}"), None)
+            .await?;
+        if response.is_err_and(|refusal| refusal.status == 403) {
+            return Err(Failure::failed(format!(
+                "the source denies access to schema {id}; nothing was changed"
+            ))
+            .next("Use credentials that may read every subject."));
+        }
+    }
+    Ok(())
+}
+
 /// Returns the numbers of subjects and versions.
 pub(super) async fn import(
     source: &Api,
@@ -271,6 +296,7 @@ pub(super) async fn import(
     } else if has_modes {
         mode["maxId"] = source.get("/mode?fetchMaxId=true").await?["maxId"].clone();
     }
+    check_none_hidden(source, &versions, mode["maxId"].as_u64().unwrap_or(0)).await?;
     let existing = read_subjects(target, true).await?;
     let mut own = read_versions(target, &existing).await?;
     check_conflicts(&versions, &own)?;

@@ -138,3 +138,15 @@ pub(super) fn rollback(table: &Table, info: &PointInfo, notes: &mut Vec<String>)
     }
     notes.push("users, ACLs and quotas stay as they are now".to_owned());
 }
+
+/// For a topic from another cluster or an abandoned history.
+pub(super) fn other_registry(info: &PointInfo, notes: &mut Vec<String>) {
+    let role = timberline_state::topic::schemas::ROLE;
+    if info
+        .topics
+        .iter()
+        .any(|topic| topic.config.contains_key(role))
+    {
+        notes.push("the point's schema registry is not restored, so the schema IDs in the records may mean other schemas here".to_owned());
+    }
+}

@@ -489,6 +489,9 @@ async fn topic(
     if source.activity(point.info().interval_ms).is_some() && !status.is_pinned {
         notes.push(expiry_warning(status));
     }
+    if !source.is_own || status.is_abandoned() {
+        differences::other_registry(point.info(), &mut notes);
+    }
     differences::renamed(
         &replicas.metadata.table(),
         (&request.name, &request.new_name),

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
+use timberline_state::metadata::table::Topic;
+use timberline_state::topic::schemas::{DISABLED, ROLE};
 
 use super::Registry;
 use crate::base::metrics::catalog::{
@@ -97,6 +99,23 @@ impl Registry {
         is_forced: bool,
     ) -> Result<Option<String>, ApiError> {
         self.catch_up().await?;
+        let is_other = |topic: &&Arc<Topic>| {
+            topic.config.contains_key(DISABLED) && !topic.config.contains_key(ROLE)
+        };
+        let other = self
+            .host
+            .replicas
+            .metadata
+            .table()
+            .topics()
+            .find(is_other)
+            .cloned();
+        if let Some(other) = other.filter(|_| !is_forced) {
+            return Ok(Some(format!(
+                "topic {} has also been a registry's, and its IDs could be assigned again; a forced promotion ignores that",
+                other.name
+            )));
+        }
         self.compute(&self.api_workers, move |view| {
             view.state.promotion_problem(is_forced)
         })
