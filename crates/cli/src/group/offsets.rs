@@ -108,6 +108,18 @@ pub(super) async fn seek(args: SeekArgs) -> Result<(), Failure> {
     };
     if let Some(offsets) = given {
         let targets = sources::targets(offsets, &args.topics, &args.partitions)?;
+        for given in targets
+            .chunk_by(|a, b| a.topic == b.topic)
+            .filter(|_| args.partitions.is_empty())
+        {
+            warn_of_skipped(
+                &admin,
+                &given[0].topic,
+                given.len(),
+                "for which the source has no offset",
+            )
+            .await;
+        }
         // One invalid offset must not leave the group with a part of them.
         let mut outcomes = admin
             .reset_group_offsets(&args.group, &targets, true)
@@ -244,6 +256,19 @@ async fn stable_targets(
     Ok(stable)
 }
 
+async fn warn_of_skipped(admin: &Admin, topic: &str, moved: usize, reason: &str) {
+    // A topic that cannot be described fails in the reset, with its own error.
+    let described = admin.describe_topic(topic).await;
+    let all = described.map_or(0, |described| described.topic.partitions.len());
+    if all > moved {
+        let others = count(all - moved, "partition");
+        let _ = writeln!(
+            stderr(),
+            "warning: skipping {others} of topic {topic} {reason}"
+        );
+    }
+}
+
 fn failure_of(error: ApiError) -> Failure {
     timberline_client::Error::from(error).into()
 }
@@ -277,16 +302,13 @@ async fn targets(admin: &Admin, args: &SeekArgs, to: ResetTo) -> Result<Vec<Rese
         .next("Specify the topics with --topic."));
     }
     for (topic, committed) in &topics {
-        // A topic that cannot be described fails in the reset, with its own error.
-        let described = admin.describe_topic(topic).await;
-        let all = described.map_or(0, |described| described.topic.partitions.len());
-        if all > committed.len() {
-            let others = count(all - committed.len(), "partition");
-            let _ = writeln!(
-                stderr(),
-                "warning: skipping {others} of topic {topic} without a committed offset; add --topic to move all partitions"
-            );
-        }
+        warn_of_skipped(
+            admin,
+            topic,
+            committed.len(),
+            "without a committed offset; add --topic to move all partitions",
+        )
+        .await;
     }
     let target = |(topic, partitions)| ResetTarget {
         topic,

@@ -84,6 +84,11 @@ fn a_time_window_is_read_from_several_topics() {
         sorted(&broker, "consume b --committed --from 2 --until 3"),
         "x y"
     );
+    assert!(
+        run(&broker, "consume a --until 1798750000", "")
+            .err
+            .contains("@1798750000")
+    );
     run(&broker, "consume a --from -1h --until -2h", "").fails(2, &["before"]);
 }
 
@@ -97,6 +102,12 @@ fn offsets_come_from_a_group_or_a_file() {
     run(&broker, "group seek new --to-group old --topic u", "").fails(1, &["lacks offsets"]);
     run(&broker, "group seek new --to-group old", "").ok();
     assert_eq!(sorted(&broker, "consume t -e -g new"), "2");
+    run(&broker, "topic add-partitions t --total 2", "").ok();
+    assert!(
+        run(&broker, "group seek new --to-group old", "")
+            .err
+            .contains("skipping 1 partition")
+    );
 }
 
 #[test]
