@@ -193,6 +193,9 @@ async function previewsAreExact(alice) {
   run(`produce ${queue}`, "1");
   shell(`timberline queue work ${queue} -n 1 -- sh -c 'exit 65'`);
   await until("the dead letter", () => told("queue", "describe", queue).awaiting_redrive === 1);
+  const stale = (await act("redrive", { queue })).confirmed;
+  run(`queue configure ${queue} --attempts 7`);
+  assert.match((await act("redrive", { queue, confirmed: stale })).error.message, /out of date/);
   const skip = { queue, missing: "skip" };
   const outdated = (await act("redrive", skip)).confirmed;
   run(`topic trim ${queue} --all --yes`);

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use timberline_node::Overview;
-use timberline_proto::error::ApiError;
+use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{ListQueueRecordsRequest, QueueRecordState, UnfinishedRecord};
 
 use super::queues::describe;
@@ -31,6 +31,16 @@ pub(super) fn key_text(key: Option<&[u8]>) -> Option<String> {
             .map(|chunk| format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii()))
             .collect(),
     )
+}
+
+/// The first read after a queue's reset times out, while the leader reloads its state.
+pub(super) async fn with_retry<T, F: Future<Output = Result<T, ApiError>>>(
+    read: impl Fn() -> F,
+) -> Result<T, ApiError> {
+    match read().await {
+        Err(error) if error.reason == Some(Reason::Timeout) => read().await,
+        result => result,
+    }
 }
 
 pub(super) async fn list(cluster: &Overview, id: &str, query: &Query) -> Result<Value, ApiError> {
@@ -66,10 +76,12 @@ pub(super) async fn list(cluster: &Overview, id: &str, query: &Query) -> Result<
                 state: state.into(),
                 key: query.text("key").map(|key| key.to_owned().into()),
             };
-            let page = cluster.call(request).await.unwrap_or_else(|error| {
-                errors.push(format!("{}/{}: {}", at.topic, at.partition, error.message));
-                Default::default()
-            });
+            let page = with_retry(|| cluster.call(request.clone()))
+                .await
+                .unwrap_or_else(|error| {
+                    errors.push(format!("{}/{}: {}", at.topic, at.partition, error.message));
+                    Default::default()
+                });
             next = page.next_offset;
             records.extend(page.records.iter().map(|record| {
                 json!({

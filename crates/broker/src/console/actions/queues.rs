@@ -1,18 +1,20 @@
 //! Retries, discards and redrives a queue's records.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use timberline_node::{Operation, Overview, Resource};
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 use timberline_state::queues::settings::DEAD_LETTER_TOPIC;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::command::Command;
-use super::topics::previewed;
 use super::{Report, check_unchanged, count};
-use crate::console::jobs::{key_text, state_of};
+use crate::console::jobs::{key_text, state_of, with_retry};
+use crate::console::queues::describe;
 use crate::console::topics::find_topic;
 
 /// The preview of a redrive ends after this time, and the redrive covers only what it has seen.
@@ -31,8 +33,8 @@ pub(super) struct Alter {
     change: Change,
     #[serde(default)]
     force: bool,
-    /// The topic's ID.
-    confirmed: Option<Vec<u8>>,
+    /// The queue's fingerprint.
+    confirmed: Option<Value>,
 }
 
 #[derive(Deserialize, PartialEq)]
@@ -41,6 +43,22 @@ enum Change {
     Retry,
     Discard,
     DeadLetter,
+}
+
+/// Changes with a queue's settings, and if one of its topics is created again.
+async fn fingerprint(cluster: &Overview, id: &str) -> Result<Value, ApiError> {
+    let queue = describe(cluster, id.to_owned()).await?;
+    let table = cluster.table();
+    let config = table.group_config(id);
+    let names = queue
+        .partitions
+        .iter()
+        .map(|at| &at.topic)
+        .chain(&config.settings.dead_letter_topic);
+    let topics =
+        BTreeSet::from_iter(names.map(|name| table.topic_named(name).map(|topic| topic.id)));
+    let text = format!("{topics:?}{:?}", BTreeSet::from_iter(&config.values));
+    Ok(xxh3_64(text.as_bytes()).to_string().into())
 }
 
 fn no_dead_letter_topic() -> ApiError {
@@ -66,8 +84,9 @@ pub(super) async fn alter(cluster: &Overview, form: Alter) -> Result<Report, Api
         ),
     };
     let (group_id, topic, partition) = (form.queue.clone(), form.topic.clone(), form.partition);
-    if let Some(id) = &form.confirmed {
-        previewed(cluster, &topic, id)?;
+    let now = fingerprint(cluster, &group_id).await?;
+    if let Some(confirmed) = &form.confirmed {
+        check_unchanged(confirmed, &now)?;
         let request = v1::AlterQueueRecordsRequest {
             group_id,
             topic,
@@ -83,9 +102,15 @@ pub(super) async fn alter(cluster: &Overview, form: Alter) -> Result<Report, Api
         };
     }
     cluster.allow(Operation::Read, Resource::Group(&group_id))?;
-    let id = find_topic(cluster, &topic)?.id;
+
     let config = cluster.table().group_config(&group_id);
-    if form.change == Change::DeadLetter && config.settings.dead_letter_topic.is_none() {
+    if form.change == Change::DeadLetter
+        && config
+            .settings
+            .dead_letter_topic
+            .as_ref()
+            .is_none_or(|name| cluster.table().topic_named(name).is_none())
+    {
         return Err(no_dead_letter_topic());
     }
     let request = v1::ListQueueRecordsRequest {
@@ -96,13 +121,18 @@ pub(super) async fn alter(cluster: &Overview, form: Alter) -> Result<Report, Api
         max_records: 1,
         ..Default::default()
     };
-    let records = cluster.call(request).await?.records;
+    let records = with_retry(|| cluster.call(request.clone())).await?.records;
     let Some(record) = records.iter().find(|record| record.offset == form.offset) else {
         return Ok(Report::of(
             "The queue has no unfinished record at this offset.",
         ));
     };
     let (key, state) = (key_text(record.key.as_deref()), state_of(record));
+    if state == "locked" && !form.force || state == "dead" && form.change == Change::Retry {
+        return Ok(Report::of(format!(
+            "The record is {state} now. List the jobs again."
+        )));
+    }
     let warning = "The record's worker loses its lock, but may still be processing it.";
     Ok(Report {
         columns: &["offset", "key", "state", "attempts"],
@@ -115,7 +145,7 @@ pub(super) async fn alter(cluster: &Overview, form: Alter) -> Result<Report, Api
             .flag("dead-letter", form.change == Change::DeadLetter)
             .flag("force", form.force)
             .line(),
-        confirmed: json!(id.as_bytes()),
+        confirmed: now,
         ..Report::of(format!(
             "This record of {}/{partition} will be {effect}.",
             form.topic
@@ -130,9 +160,9 @@ pub(super) struct Redrive {
     key: Option<String>,
     reason: Option<String>,
     missing: Option<Missing>,
-    /// The dead-letter topic's ID, the offset at which the preview ended in each partition, and the
+    /// The queue's fingerprint, the offset at which the preview ended in each partition, and the
     /// number of missing originals.
-    confirmed: Option<(Vec<u8>, Vec<i64>, i64)>,
+    confirmed: Option<(Value, Vec<i64>, i64)>,
 }
 
 /// What to do with a dead letter whose original is gone, other than to stop.
@@ -177,6 +207,7 @@ impl Redrive {
     ) -> Result<Report, ApiError> {
         let (topic, began) = (find_topic(cluster, dead_letter_topic)?, Instant::now());
         let (mut report, mut ends) = (Report::default(), vec![0; topic.partitions.len()]);
+        let queue = fingerprint(cluster, &self.queue).await?;
         let (mut matched, mut unknown_keys, mut missing) = (0, 0, 0);
         'partitions: for (partition, next) in (0..).zip(&mut ends) {
             let previewed = self.confirmed.as_ref();
@@ -190,9 +221,8 @@ impl Redrive {
                     );
                     break 'partitions;
                 }
-                let page = cluster
-                    .predict_redrive(self.page(partition, *next, end))
-                    .await?;
+                let selection = self.page(partition, *next, end);
+                let page = with_retry(|| cluster.predict_redrive(selection.clone())).await?;
                 (*next, end) = (page.next_offset, Some(page.end_offset));
                 matched += page.reopened + page.republished;
                 missing += page.skipped + page.republished;
@@ -235,8 +265,7 @@ impl Redrive {
             .flag("republish", self.missing == Some(Missing::Republish))
             .flag("skip-missing", self.missing == Some(Missing::Skip))
             .line();
-        report.confirmed =
-            json!((matched + missing > 0).then_some((topic.id.as_bytes(), ends, missing)));
+        report.confirmed = json!((matched + missing > 0).then_some((queue, ends, missing)));
         Ok(report)
     }
 
@@ -293,12 +322,12 @@ pub(super) async fn redrive(cluster: &Overview, form: Redrive) -> Result<Report,
     let setting = setting.ok_or_else(no_dead_letter_topic)?;
     match &form.confirmed {
         None => form.preview(cluster, &setting.value).await,
-        Some((id, ends, _)) => {
+        Some((queue, ends, _)) => {
             if form.missing.is_some() {
                 let now = form.preview(cluster, &setting.value).await?;
                 check_unchanged(&json!(form.confirmed), &now.confirmed)?;
             }
-            previewed(cluster, &setting.value, id)?;
+            check_unchanged(queue, &fingerprint(cluster, &form.queue).await?)?;
             Ok(form.perform(cluster, ends).await)
         }
     }

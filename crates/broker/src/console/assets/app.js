@@ -142,6 +142,7 @@ async function explainRefusal() {
   const error = await context.get(apiPath()).then(() => undefined, (error) => error);
   if (stream !== live || !(error?.status < 500)) return;
   live.close();
+  document.querySelector("dialog.record")?.close();
   told("failed", error);
   show(pulse);
 }
