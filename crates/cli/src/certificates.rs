@@ -3,19 +3,19 @@
 use std::fs;
 use std::io::Write;
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 
 use crate::failure::Failure;
 
 /// Validity in years of the CA certificate and of the certificates that it signs.
-const CA_YEARS: i32 = 10;
-const YEARS: i32 = 2;
-const SECONDS_PER_YEAR: u64 = 31_556_952;
+const CA_YEARS: u32 = 10;
+const YEARS: u32 = 2;
+const YEAR: Duration = Duration::from_secs(31_556_952);
 
 const CA: &str = "ca";
 const BROKER: &str = "broker";
@@ -39,15 +39,15 @@ fn failed(what: impl std::fmt::Display) -> Failure {
     Failure::failed(what.to_string())
 }
 
-fn params(name: &str, years: i32) -> CertificateParams {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    let year = 1970 + since.map_or(0, |since| since.as_secs() / SECONDS_PER_YEAR) as i32;
+fn params(name: &str, years: u32) -> CertificateParams {
+    let now = SystemTime::now();
     let mut params = CertificateParams::default();
     let mut names = DistinguishedName::new();
     names.push(DnType::CommonName, name);
     params.distinguished_name = names;
-    params.not_before = date_time_ymd(year - 1, 1, 1);
-    params.not_after = date_time_ymd(year + years, 12, 31);
+    // Other hosts' clocks may be behind.
+    params.not_before = (now - YEAR).into();
+    params.not_after = (now + years * YEAR).into();
     params
 }
 
