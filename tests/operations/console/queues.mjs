@@ -70,7 +70,7 @@ export async function queues(page, open, { timberline, ok, HOSTILE }) {
   await open("queues");
   await page.shows(markup);
   await follow(page, markup);
-  await page.shows("the dead-letter topic `missing` does not exist", "table");
+  await page.shows("the dead-letter topic `missing` does not exist", '[data-label="held back by"]');
   await page.shows(markup, '[data-cause="dead_letters_blocked"] code');
   assert.equal(await page.text("h1"), markup);
   assert.equal((await facts(page))["waiting to be dead-lettered"], "1");
