@@ -3,7 +3,6 @@
 //! Output is flushed before the next poll, so that only printed records are committed.
 
 use std::collections::BTreeSet;
-use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,9 +11,10 @@ use timberline_client::{
     RecordBatch, TopicPartition,
 };
 
+use super::outages::{Outages, outage_deadline, sleep_until};
 use super::plan::{LeaderlessPartitions, Planner, Ranges};
 use super::printer::Printer;
-use super::{ConsumeArgs, Outages, any_leaderless, outage_deadline, sleep_until};
+use super::{ConsumeArgs, any_leaderless};
 use crate::failure::Failure;
 use crate::signals::{Signals, listen_while_writing};
 use crate::values::From;
@@ -275,23 +275,7 @@ impl Member<'_> {
 
     /// Skips damaged records if requested.
     async fn skip_unreadable(&mut self, error: Error) -> Result<(), Failure> {
-        let target = match &error {
-            Error::DataDamaged {
-                topic,
-                partition,
-                to,
-                ..
-            }
-            | Error::CorruptBatch {
-                topic,
-                partition,
-                to,
-                ..
-            } if self.args.skip_damaged => (topic.clone(), *partition, *to),
-            _ => return Err(error.into()),
-        };
-        let _ = writeln!(io::stderr(), "warning: {error}");
-        let (topic, partition, to) = target;
+        let (TopicPartition { topic, partition }, to) = self.args.after_damage(error)?;
         let position = Position::Offset(to);
         self.consumer.seek(&topic, partition, position).await?;
         Ok(())

@@ -8,6 +8,7 @@
 
 mod format;
 mod group;
+mod outages;
 mod plan;
 mod printer;
 mod scalar;
@@ -20,8 +21,7 @@ use clap::{Args, ValueEnum};
 use clap_complete::ArgValueCandidates;
 use futures::FutureExt;
 use timberline_client::{
-    Client, Consumer, ConsumerOptions, Error, Isolation, Outage, Position, RecordBatch,
-    TopicPartition,
+    Client, Consumer, ConsumerOptions, Error, Isolation, Position, RecordBatch, TopicPartition,
 };
 
 use crate::complete::groups;
@@ -33,10 +33,10 @@ use crate::signals::{Signals, listen_while_writing};
 use crate::values::{From, Separator, parse_duration, parse_from, parse_separator};
 use crate::waiting::{WARN_AFTER, Watch, leaderless, watch_transactions};
 use format::Template;
+use outages::{Outages, outage_deadline, sleep_until};
 use plan::{LeaderlessPartitions, Planner, Ranges};
 use printer::Printer;
 use scalar::Scalar;
-use tokio::sync::watch;
 
 /// Read records.
 ///
@@ -194,6 +194,28 @@ impl ConsumeArgs {
             }
         };
         Failure::timed_out(format!("no record received for {timeout:?}")).next(next)
+    }
+
+    /// With `--skip-damaged`, reports damage and returns where to continue. Otherwise fails.
+    fn after_damage(&self, error: Error) -> Result<(TopicPartition, i64), Failure> {
+        match &error {
+            Error::DataDamaged {
+                topic,
+                partition,
+                to,
+                ..
+            }
+            | Error::CorruptBatch {
+                topic,
+                partition,
+                to,
+                ..
+            } if self.skip_damaged => {
+                warn(&error);
+                Ok((TopicPartition::new(&**topic, *partition), *to))
+            }
+            _ => Err(error.into()),
+        }
     }
 
     fn fetching(&self) -> ConsumerOptions {
@@ -496,27 +518,8 @@ impl Reading<'_> {
             }
             return self.resume_at(&at, *log_start).await;
         }
-        let (Error::DataDamaged {
-            topic,
-            partition,
-            to,
-            ..
-        }
-        | Error::CorruptBatch {
-            topic,
-            partition,
-            to,
-            ..
-        }) = &error
-        else {
-            return Err(error.into());
-        };
-        if !self.args.skip_damaged {
-            return Err(error.into());
-        }
-        warn(&error);
-        self.resume_at(&TopicPartition::new(&**topic, *partition), *to)
-            .await
+        let (at, to) = self.args.after_damage(error)?;
+        self.resume_at(&at, to).await
     }
 
     /// Resumes at `to`, or finishes the partition if that is past its range.
@@ -530,92 +533,6 @@ impl Reading<'_> {
             .seek(&at.topic, at.partition, Position::Offset(to))
             .await?;
         Ok(())
-    }
-}
-
-/// Tracks outages of the brokers being read from, so that each outage is reported once.
-struct Outages {
-    updates: watch::Receiver<Option<Outage>>,
-    /// Start time of the last reported outage.
-    reported: Option<Instant>,
-}
-
-impl Outages {
-    fn new(updates: watch::Receiver<Option<Outage>>) -> Outages {
-        Outages {
-            updates,
-            reported: None,
-        }
-    }
-
-    /// Reports a new outage and its time limit. Returns the start time of the current outage.
-    fn check(&mut self, limit: Option<Duration>) -> Option<Instant> {
-        let outage = self.updates.borrow_and_update().clone()?;
-        if self.reported != Some(outage.since) {
-            self.reported = Some(outage.since);
-            let then = match limit {
-                Some(limit) => format!("giving up if that lasts {limit:?}"),
-                None => "reading will resume after reconnecting".to_owned(),
-            };
-            let _ = writeln!(
-                io::stderr(),
-                "warning: lost contact: {}; {then}",
-                cause_of(&outage.error)
-            );
-        }
-        Some(outage.since)
-    }
-
-    /// `missing` lists the partitions that were never read because their leader was missing or
-    /// `unreachable`.
-    fn incomplete_read_failure(
-        &self,
-        args: &ConsumeArgs,
-        missing: &[TopicPartition],
-        unreachable: Option<&Error>,
-    ) -> Failure {
-        let last = self.updates.borrow();
-        let cause = last.as_ref().map(|outage| cause_of(&outage.error));
-        let cause = cause.unwrap_or_else(|| {
-            if let (Some(group), []) = (&args.group, missing) {
-                return format!("group {group} has no reachable coordinator");
-            }
-            let topics = missing.chunk_by(|a, b| a.topic == b.topic).map(|all| {
-                let numbers = Vec::from_iter(all.iter().map(|at| at.partition.to_string()));
-                format!("{}/{}", all[0].topic, numbers.join(","))
-            });
-            let cause = match unreachable {
-                Some(error) => format!("is not read: {}", cause_of(error)),
-                None => "has no leader".to_owned(),
-            };
-            format!("{} {cause}", Vec::from_iter(topics).join(" "))
-        });
-        let limit = args.client.request_timeout;
-        Failure::timed_out(format!(
-            "no contact for {limit:?}, and records remain unread: {cause}"
-        ))
-        .reason(UNREACHABLE)
-        .next(format!(
-            "{UNREACHABLE_ADVICE} Increase --request-timeout to tolerate longer outages."
-        ))
-    }
-}
-
-/// The time at which the given outages make the command fail. It is postponed while other brokers
-/// still deliver records.
-fn outage_deadline(
-    since: impl Iterator<Item = Instant>,
-    received_at: Instant,
-    limit: Option<Duration>,
-) -> Option<Instant> {
-    let since = since.min()?.max(received_at);
-    since.checked_add(limit?)
-}
-
-async fn sleep_until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at.into()).await,
-        None => std::future::pending().await,
     }
 }
 
