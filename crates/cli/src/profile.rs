@@ -116,7 +116,7 @@ pub(crate) fn run(args: ProfileArgs) -> Result<(), Failure> {
     if let (Some(name), Some(variable)) = (profiles::current()?, overriding_variable()) {
         let _ = writeln!(
             io::stderr(),
-            "warning: {variable} is set, and takes precedence over the current profile, {name}"
+            "warning: {variable} is set, so the current profile, {name}, does not apply"
         );
     }
     Ok(())

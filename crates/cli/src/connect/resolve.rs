@@ -1,5 +1,6 @@
 //! Combines a command's flags with either a profile or the environment, never both, so that one
-//! cluster's credentials do not reach another by accident.
+//! cluster's credentials do not reach another by accident. Only a password that the profile lacks
+//! comes from the environment.
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
@@ -10,7 +11,7 @@ use crate::failure::Failure;
 
 const PROFILE: &str = "TIMBERLINE_PROFILE";
 const BOOTSTRAP: &str = "TIMBERLINE_BOOTSTRAP";
-/// Each of these takes precedence over the current profile.
+/// With any of these, the current profile does not apply.
 const VARIABLES: [&str; 7] = [
     PROFILE,
     BOOTSTRAP,
