@@ -70,8 +70,24 @@ fn has_hidden_topics(cluster: &Overview, group: &GroupHistory) -> bool {
 }
 
 pub(super) fn list(console: &Console, cluster: &Overview, filter: &str) -> List {
-    let history = console.history.lock();
-    let found = || shown_groups(cluster, &history).filter(|(id, _)| id.contains(filter));
+    let history = &mut *console.history.lock();
+    let visible = Vec::from_iter(
+        history
+            .group_ids
+            .iter()
+            .filter(|id| cluster.shows(Resource::Group(id))),
+    );
+    let matching = || visible.iter().copied().filter(|id| id.contains(filter));
+    for id in matching().take(LISTED_MAX) {
+        if history.requested_groups.len() < 4 * GROUPS_MAX
+            || history.requested_groups.contains_key(id)
+        {
+            history
+                .requested_groups
+                .insert(id.clone(), std::time::Instant::now());
+        }
+    }
+    let found = || shown_groups(cluster, history).filter(|(id, _)| id.contains(filter));
     let rows = found().take(LISTED_MAX).map(|(id, group)| {
         let mut filtered;
         let group = if has_hidden_topics(cluster, group) {
@@ -113,9 +129,13 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str) -> List 
         }
     });
     let mut errors = history.group_errors.clone();
-    if history.groups_count > GROUPS_MAX {
+    let unsampled = matching()
+        .take(LISTED_MAX)
+        .filter(|id| !history.groups.contains_key(*id))
+        .count();
+    if unsampled > 0 {
         errors.push(format!(
-            "only the cluster's first {GROUPS_MAX} groups are listed; open others by their ID"
+            "{unsampled} of the groups have not been sampled yet"
         ));
     }
     if !history.has_sampled_groups {
@@ -125,11 +145,8 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str) -> List 
         me: cluster.me(),
         sample_ms: SAMPLE_MS,
         groups: rows.collect(),
-        found: found().count(),
-        count: match cluster.shows(Resource::Cluster) {
-            true => history.groups_count.max(history.groups.len()),
-            false => shown_groups(cluster, &history).count(),
-        },
+        found: found().count().max(matching().count()),
+        count: shown_groups(cluster, history).count().max(visible.len()),
         errors,
     }
 }

@@ -53,8 +53,10 @@ pub(super) struct History {
     pub(super) brokers: BTreeMap<i32, BrokerHistory>,
     /// Errors from coordinators that did not respond to the last poll.
     pub(super) group_errors: Vec<String>,
-    /// Total number of groups, including untracked ones.
-    pub(super) groups_count: usize,
+    /// All groups, including untracked ones.
+    pub(super) group_ids: Vec<String>,
+    /// The groups that are sampled besides the first ones, and when a visitor last listed each.
+    pub(super) requested_groups: HashMap<String, Instant>,
     /// Whether the groups have been sampled at least once.
     pub(super) has_sampled_groups: bool,
 }

@@ -158,7 +158,13 @@ async fn serve(console: &Arc<Console>, request: Request) -> Result<Response, Api
         (&Method::GET, ["api", "live", page @ ..]) => {
             let view = View::parse(page, &query)?;
             view.authorize(&cluster)?;
-            stream::open(console, visitor, view, settings.streams_max)
+            // Teams must not lock out the operators.
+            let reserved = if cluster.shows(Resource::Cluster) {
+                0
+            } else {
+                settings.streams_max / 4
+            };
+            stream::open(console, visitor, view, settings.streams_max - reserved)
         }
         (&Method::GET, ["api", "topics", name, "records"]) => {
             records::list(console, &cluster, name, &query).await

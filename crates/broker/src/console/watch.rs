@@ -264,13 +264,21 @@ impl Console {
             Ok(listed) => listed,
             Err(error) => return self.history.lock().group_errors = vec![error.message],
         };
-        let count = listed.groups.len();
-        let ids = listed.groups.into_iter().map(|one| one.group_id);
-        let ids: Vec<String> = ids.take(GROUPS_MAX).collect();
+
         // Select the least recently described groups.
         let due = {
             let mut history = self.history.lock();
-            history.groups_count = count;
+            history.group_ids = listed.groups.into_iter().map(|one| one.group_id).collect();
+            history
+                .requested_groups
+                .retain(|_, at| at.elapsed() < ACTIVITY_WINDOW);
+            let ids: Vec<String> = history
+                .group_ids
+                .iter()
+                .enumerate()
+                .filter(|(at, id)| *at < GROUPS_MAX || history.requested_groups.contains_key(*id))
+                .map(|(_, id)| id.clone())
+                .collect();
             history.group_errors = listed.errors.into_iter().map(|one| one.message).collect();
             // The list omits the groups of unresponsive coordinators. Keep those groups' samples
             // unless too many groups are tracked.
@@ -279,7 +287,13 @@ impl Console {
             }
             let mut ids: Vec<(i64, String)> = ids
                 .into_iter()
-                .map(|id| (history.groups.get(&id).map_or(0, |one| one.at_ms), id))
+                .map(|id| {
+                    let unsampled = -i64::from(history.requested_groups.contains_key(&id));
+                    (
+                        history.groups.get(&id).map_or(unsampled, |one| one.at_ms),
+                        id,
+                    )
+                })
                 .collect();
             ids.sort();
             ids.truncate(DESCRIBED_MAX);
