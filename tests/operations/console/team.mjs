@@ -89,6 +89,10 @@ async function browses(alice) {
   const ascending = [...Array(EVENTS).keys()];
   await alice.open("3", "Topics", "team-events");
   assert.deepEqual(await all(), ascending.toReversed());
+  if (await page.run(() => innerWidth < 700)) {
+    assert.ok(await page.run(() => document.querySelector(".records tbody tr").getBoundingClientRect().top + scrollY < 600));
+    await alice.press("Search options");
+  }
   await alice.choose("show", "f");
   await alice.press("Show");
   assert.deepEqual(await all(), ascending);
@@ -205,7 +209,24 @@ async function previewsAreExact(alice) {
   assert.match(warnings[0], /^1 dead letter .* skipped/);
   assert.deepEqual((await act("redrive", { ...skip, confirmed })).warnings, ["Skipped 1 dead letter."]);
   assert.match((await act("delete-topic", { topic: `${queue}-dead` })).warnings[1], /dead letters/);
+  run("queue create team-again --backoff 10m");
+  run("produce team-again", "1");
+  shell("timberline queue work team-again -n 1 -- false");
+  const discard = { queue: "team-again", topic: "team-again", partition: 0, offset: 0, change: "discard" };
+  discard.confirmed = (await act("alter-job", discard)).confirmed;
+  await until("the reset", () => run("queue reset team-again --to start"));
+  assert.match((await act("alter-job", discard)).error.message, /out of date/);
   ok("an outdated preview is refused, and previews name the dead letters that would be lost");
+}
+
+async function followsARemedy(alice) {
+  await alice.page.send("Page.bringToFront");
+  run("topic trim team-orders --all --yes");
+  await alice.open("4", "Groups", "team-b");
+  await alice.page.shows("Change the retention", ".explanation");
+  await alice.press("Change the retention");
+  await alice.page.shows("team-orders", "dialog[open]");
+  ok("a diagnosis opens the action of its remedy");
 }
 
 async function showsTheWholeSize(alice) {
@@ -266,6 +287,7 @@ try {
   }
   for (const { page } of [alice, admin]) assert.deepEqual(page.problems.filter((text) => !text.startsWith("Failed to load resource")), []);
   await previewsAreExact(alice);
+  await followsARemedy(alice);
   await showsTheWholeSize(alice);
   await otherOrigin(admin);
   audited();

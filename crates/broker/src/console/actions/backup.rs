@@ -65,12 +65,16 @@ pub(super) async fn pin(
         });
     }
     cluster.allow(Operation::Alter, Resource::Cluster)?;
+    let listed = cluster.call(v1::ListRestorePointsRequest {}).await?;
+    let mut warnings = Vec::from_iter(
+        (!listed.problem.is_empty()).then(|| format!("Backup is failing: {}", listed.problem)),
+    );
     let (subject, command) = match point {
         Some(number) => {
-            let points = cluster.call(v1::ListRestorePointsRequest {}).await?.points;
-            if points.iter().all(|point| point.number != number) {
+            let Some(point) = listed.points.iter().find(|point| point.number == number) else {
                 return Ok(Report::of(format!("There is no point {number}.")));
-            }
+            };
+            warnings.extend(damage_of(point));
             let subcommand = if pinned { "backup pin" } else { "backup unpin" };
             (
                 format!("Point {number}"),
@@ -89,6 +93,7 @@ pub(super) async fn pin(
     Ok(Report {
         command: command.line(),
         confirmed: true.into(),
+        warnings,
         ..Report::of(format!("{subject} {effect}."))
     })
 }

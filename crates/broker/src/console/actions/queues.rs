@@ -33,8 +33,8 @@ pub(super) struct Alter {
     change: Change,
     #[serde(default)]
     force: bool,
-    /// The queue's fingerprint.
-    confirmed: Option<Value>,
+    /// The queue's fingerprint, and the record's attempts.
+    confirmed: Option<(Value, i32)>,
 }
 
 #[derive(Deserialize, PartialEq)]
@@ -85,8 +85,23 @@ pub(super) async fn alter(cluster: &Overview, form: Alter) -> Result<Report, Api
     };
     let (group_id, topic, partition) = (form.queue.clone(), form.topic.clone(), form.partition);
     let now = fingerprint(cluster, &group_id).await?;
-    if let Some(confirmed) = &form.confirmed {
-        check_unchanged(confirmed, &now)?;
+    let request = v1::ListQueueRecordsRequest {
+        group_id: group_id.clone(),
+        topic: topic.clone(),
+        partition,
+        from_offset: form.offset,
+        max_records: 1,
+        ..Default::default()
+    };
+    let records = with_retry(|| cluster.call(request.clone())).await?.records;
+    let record = records.iter().find(|record| record.offset == form.offset);
+    if let Some((confirmed, attempts)) = &form.confirmed {
+        // Attempts decrease only if the record has started over, as after a reset of the queue.
+        let has_started_over = record.is_some_and(|record| record.attempts < *attempts);
+        check_unchanged(
+            confirmed,
+            if has_started_over { &Value::Null } else { &now },
+        )?;
         let request = v1::AlterQueueRecordsRequest {
             group_id,
             topic,
@@ -113,16 +128,7 @@ pub(super) async fn alter(cluster: &Overview, form: Alter) -> Result<Report, Api
     {
         return Err(no_dead_letter_topic());
     }
-    let request = v1::ListQueueRecordsRequest {
-        group_id,
-        topic,
-        partition,
-        from_offset: form.offset,
-        max_records: 1,
-        ..Default::default()
-    };
-    let records = with_retry(|| cluster.call(request.clone())).await?.records;
-    let Some(record) = records.iter().find(|record| record.offset == form.offset) else {
+    let Some(record) = record else {
         return Ok(Report::of(
             "The queue has no unfinished record at this offset.",
         ));
@@ -145,7 +151,7 @@ pub(super) async fn alter(cluster: &Overview, form: Alter) -> Result<Report, Api
             .flag("dead-letter", form.change == Change::DeadLetter)
             .flag("force", form.force)
             .line(),
-        confirmed: now,
+        confirmed: json!([now, record.attempts]),
         ..Report::of(format!(
             "This record of {}/{partition} will be {effect}.",
             form.topic
