@@ -153,30 +153,30 @@ pub(crate) struct TlsArgs {
     tls: bool,
 
     /// Client certificate for mutual TLS.
-    #[arg(
-        long,
-        env = "TIMBERLINE_TLS_CERTIFICATE",
-        value_name = "FILE",
-        requires = "tls_key"
-    )]
+    #[arg(long, env = "TIMBERLINE_TLS_CERTIFICATE", value_name = "FILE")]
     tls_certificate: Option<PathBuf>,
 
     /// Private key of the client certificate.
-    #[arg(
-        long,
-        env = "TIMBERLINE_TLS_KEY",
-        value_name = "FILE",
-        requires = "tls_certificate"
-    )]
+    #[arg(long, env = "TIMBERLINE_TLS_KEY", value_name = "FILE")]
     tls_key: Option<PathBuf>,
 }
 
 impl TlsArgs {
+    fn check_pair(&self) -> Result<(), Failure> {
+        match self.tls_certificate.is_some() == self.tls_key.is_some() {
+            true => Ok(()),
+            false => Err(Failure::usage(
+                "--tls-certificate and --tls-key must be given together",
+            )),
+        }
+    }
+
     /// Returns the TLS configuration, or `None` for plaintext connections.
     ///
     /// # Errors
     /// Fails if the certificates cannot be loaded.
     pub(crate) fn load(&self) -> Result<Option<ClientTls>, Failure> {
+        self.check_pair()?;
         let certificate = self.tls_certificate.as_deref().zip(self.tls_key.as_deref());
         match self.tls || self.tls_ca.is_some() {
             true => {

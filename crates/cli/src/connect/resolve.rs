@@ -50,6 +50,10 @@ fn resolve(flags: ClientFlags, matches: &ArgMatches) -> Result<ClientArgs, Failu
             "{variable} is set, so profile {current} does not apply; unset it, or use --profile or --bootstrap"
         )));
     }
+    // A profile replaces the variables.
+    if name.is_none() || is_flag("tls_certificate") || is_flag("tls_key") {
+        flags.tls.check_pair()?;
+    }
     let mut args = ClientArgs {
         profile: name.clone(),
         has_overrides: ["bootstrap", "user", "tls_certificate"]
@@ -87,7 +91,14 @@ fn resolve(flags: ClientFlags, matches: &ArgMatches) -> Result<ClientArgs, Failu
             login.user = profile.user;
         }
         if !is_flag("password_file") {
-            login.password_file = profile.password_file.filter(|_| login.user.is_some());
+            let from_environment = login
+                .password_file
+                .take()
+                .filter(|_| login.secret.is_none());
+            login.password_file = profile
+                .password_file
+                .or(from_environment)
+                .filter(|_| login.user.is_some());
         }
     }
     Ok(args)
