@@ -1,6 +1,7 @@
 //! The topics that a command names or matches.
 
 use std::collections::HashSet;
+use std::io::Write;
 
 use clap::Args;
 use clap_complete::ArgValueCandidates;
@@ -58,7 +59,18 @@ impl Topics {
             .await?
             .into_iter()
             .map(|topic| topic.name);
-        Ok(names.filter(|name| matches(name)).collect())
+        let found = Vec::from_iter(names.filter(|name| matches(name)));
+        for pattern in self.topics.chunks(1).filter(|_| !found.is_empty()) {
+            let matches = matcher(pattern)?;
+            if !found.iter().any(|name| matches(name)) {
+                let _ = writeln!(
+                    std::io::stderr(),
+                    "warning: no topic matches {}",
+                    pattern[0]
+                );
+            }
+        }
+        Ok(found)
     }
 
     /// The distinct names, of which there is at least one.

@@ -52,6 +52,12 @@ pub(super) fn parse(text: &[u8]) -> Option<Result<(RecordJson, usize), ParseErro
         Err(_) if is_from_kcat() && str::from_utf8(text).is_err() => return Some(Err(binary())),
         Err(error) => return Some(Err(ParseError::invalid(text, &error))),
     };
+    if fields.contains_key("payload_error")
+        || fields.contains_key("key_error") && fields.contains_key("payload")
+    {
+        let reason = "kcat could not decode this record, so its JSON lacks the data".to_owned();
+        return Some(Err(ParseError::Invalid { line: 1, reason }));
+    }
     // Go writes this escape only for invalid UTF-8.
     let is_lossy = fields.contains_key("timestamp")
         && fields
@@ -97,9 +103,16 @@ fn translate(mut fields: Fields<'_>) -> Option<RecordJson> {
     Some(record)
 }
 
-/// Names alternate with values.
+/// Names alternate with values. Older versions of kcat write an object.
 fn kcat_headers(json: &RawValue) -> Option<Vec<HeaderJson>> {
-    let items: Vec<Value> = serde_json::from_str(json.get()).ok()?;
+    let items: Vec<Value> = match serde_json::from_str(json.get()).ok()? {
+        Value::Array(items) => items,
+        Value::Object(pairs) if serde_json::from_str::<Distinct<'_>>(json.get()).is_ok() => pairs
+            .into_iter()
+            .flat_map(|(name, value)| [name.into(), value])
+            .collect(),
+        _ => return None,
+    };
     let header = |pair: &[Value]| {
         let (key, value) = match pair {
             [Value::String(key), Value::String(text)] => (key.clone(), Field::Text(text.clone())),
