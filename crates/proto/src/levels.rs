@@ -33,3 +33,6 @@ pub const QUEUE_OPERATIONS_LEVEL: u32 = 11;
 /// The feature level that enables the schema registry, validation by topic and ACLs for subjects.
 /// Only an explicit command raises a cluster to it.
 pub const REGISTRY_LEVEL: u32 = 12;
+/// The feature level that keeps a disabled schema registry's IDs from being assigned again. Only an
+/// explicit command raises a cluster to it.
+pub const RETIRED_SCHEMA_IDS_LEVEL: u32 = 13;

@@ -16,6 +16,7 @@ pub struct Request {
     query: Vec<(String, String)>,
     /// Omit the response fields that older clients reject.
     pub(crate) basic_fields: bool,
+    pub(crate) highest_id: i32,
 }
 
 impl Request {
@@ -42,7 +43,14 @@ impl Request {
                 .into_owned()
                 .collect(),
             basic_fields,
+            highest_id: 0,
         }
+    }
+
+    /// Reports the IDs up to this one as used, even if their reservation is not written yet.
+    #[must_use]
+    pub fn with_highest_id(self, highest_id: i32) -> Request {
+        Request { highest_id, ..self }
     }
 
     pub(crate) fn path(&self) -> Vec<&str> {

@@ -256,6 +256,11 @@ impl State {
         records
     }
 
+    /// The highest ID that was assigned or reserved.
+    pub fn highest_id(&self) -> i32 {
+        self.highest_id
+    }
+
     /// The offset of the last record that reserved IDs.
     pub fn reserved_at(&self) -> Option<i64> {
         self.reserved_at

@@ -149,7 +149,7 @@ def test_ids_are_skipped_after_a_trim(cluster):
     cluster.command("topic", "config", "_schemas", "--set", "cleanup.policy=compact")
     cluster.command("registry", "enable")
     cluster.command("registry", "promote")
-    assert [cluster.register("c", "float"), cluster.register("d", "string")] == [100_001, 100_002]
+    assert [cluster.register("c", "float"), cluster.register("d", "string")] == [100_003, 100_004]
 
 
 def test_a_restored_topic_is_not_replaced_by_a_new_registry(start, tmp_path_factory):
@@ -175,3 +175,13 @@ def test_an_empty_topic_is_not_promoted_beside_an_earlier_registry(cluster):
     cluster.create_topic("new", 1, {"cleanup.policy": "compact"})
     cluster.command("registry", "enable", "--topic", "new")
     assert "_schemas has also been" in cluster.run("registry", "promote").stderr
+
+
+def test_the_ids_of_a_deleted_registry_are_not_assigned_again(cluster):
+    ids = []
+    for _ in range(3):
+        ids.append(cluster.register("a", "int"))
+        cluster.command("registry", "disable")
+        cluster.command("topic", "delete", "_schemas", "--yes")
+        assert cluster.rest("GET", "/mode?fetchMaxId=true")["maxId"] == ids[-1] + 100_000
+    assert ids == [1, 100_002, 200_003]

@@ -82,3 +82,13 @@ def test_an_import_warns_of_an_unusable_schema(start):
     source.rest("PUT", "/mode", {"mode": "IMPORT"})
     source.register("a", "unknown", id=1)
     assert "schema 1 is served, but cannot be used" in target.run("registry", "import", source.urls()).stderr
+
+
+def test_an_import_respects_the_mode_of_an_existing_subject(start):
+    source, target = start(), start()
+    for cluster in (source, target):
+        cluster.register("a", "int")
+    source.register("a", "long")
+    target.rest("PUT", "/mode/a", {"mode": "READONLY"})
+    assert "allows no import" in target.run("registry", "import", source.urls(), "--force").stderr
+    assert target.query("registry", "status")["mode"] == "READWRITE"

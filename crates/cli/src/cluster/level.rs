@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
 
 /// The features of each level. Levels below that of compaction are enabled on first use.
-const LEVELS: [(u32, &str); 11] = [
+const LEVELS: [(u32, &str); 12] = [
     (
         2,
         "users, ACLs, quotas; classic groups survive coordinator failover",
@@ -44,6 +44,10 @@ const LEVELS: [(u32, &str); 11] = [
         "queues keep locks through planned leader changes; `queue discard`; selective redrives",
     ),
     (REGISTRY_LEVEL, "the schema registry and schema validation"),
+    (
+        13,
+        "the IDs of a disabled schema registry are never assigned again",
+    ),
 ];
 const NEWEST: u32 = LEVELS[LEVELS.len() - 1].0;
 /// Maximum number of concurrent topic configuration requests.

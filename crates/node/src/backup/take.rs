@@ -390,6 +390,7 @@ fn describe(
         acls: image.acls,
         quotas: image.quotas,
         group_configs: image.group_configs,
+        retired_schema_id: image.retired_schema_id,
         ..pb::MetadataImage::default()
     };
     let users = pb::MetadataImage {

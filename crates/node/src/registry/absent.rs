@@ -50,6 +50,10 @@ impl Registry {
         absent()
     }
 
+    pub(crate) async fn id_bound(&self) -> i32 {
+        super::IDS_SKIPPED
+    }
+
     pub(crate) async fn status(&self) -> Result<v1::RegistryStatus, ApiError> {
         absent()
     }

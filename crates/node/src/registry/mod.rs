@@ -32,3 +32,6 @@ pub(crate) trait SubjectAcls: Send + Sync {
 }
 
 pub(crate) type Acls = Arc<dyn SubjectAcls>;
+
+/// The number of IDs that are skipped if records may have some that this broker does not know.
+const IDS_SKIPPED: i32 = 100_000;

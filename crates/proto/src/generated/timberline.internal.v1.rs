@@ -1237,6 +1237,9 @@ pub struct RestoreTopics {
     /// From feature level 10: the restore is a rollback at this time, which abandons the later points.
     #[prost(int64, optional, tag = "8")]
     pub rolled_back_ms: ::core::option::Option<i64>,
+    /// From feature level 13: `MetadataImage.retired_schema_id` at the restore point.
+    #[prost(int32, tag = "9")]
+    pub retired_schema_id: i32,
 }
 /// All explicit settings of a group. Without values, the entry is removed.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1277,6 +1280,10 @@ pub struct AlterTopicConfig {
     >,
     #[prost(string, repeated, tag = "3")]
     pub unset: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// From feature level 13, if the topic ceases to be the schema registry's: no later registry assigns
+    /// the IDs up to this one.
+    #[prost(int32, tag = "4")]
+    pub retired_schema_id: i32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReserveProducerIds {
@@ -1367,6 +1374,9 @@ pub struct MetadataImage {
     /// Empty until the store has an identity.
     #[prost(string, tag = "23")]
     pub store_id: ::prost::alloc::string::String,
+    /// The highest `AlterTopicConfig.retired_schema_id`.
+    #[prost(int32, tag = "24")]
+    pub retired_schema_id: i32,
 }
 /// A partial MetadataCommand, sufficient to recognize a snapshot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -26,7 +26,7 @@ impl Call<'_> {
             json["guid"] = SchemaId::Guid(stored.guid).to_string().into();
         }
         if self.request.flag("fetchMaxId") {
-            json["maxId"] = self.state.highest_id.into();
+            json["maxId"] = self.state.highest_id.max(self.request.highest_id).into();
         }
         Ok(json)
     }

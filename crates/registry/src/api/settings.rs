@@ -108,7 +108,7 @@ impl Call<'_> {
     fn used_id(&self) -> i32 {
         match self.state.mode(None) {
             IMPORT => self.state.highest_before_import,
-            _ => self.state.highest_id,
+            _ => self.state.highest_id.max(self.request.highest_id),
         }
     }
 

@@ -248,6 +248,7 @@ async fn whole_point(
             fenced_below: template.fenced_below,
         }),
         group_configs: settings.group_configs,
+        retired_schema_id: settings.retired_schema_id,
         replaces_topics: source.is_own
             || replicas.metadata.table().backup().restored_from().is_some(),
         ..pb::RestoreTopics::default()

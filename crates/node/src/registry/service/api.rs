@@ -98,8 +98,9 @@ impl Registry {
     ) -> Result<(Result<Outcome, Error>, Option<(uuid::Uuid, i64)>), ApiError> {
         self.catch_up().await?;
         self.setup().usable?;
-        let body = body.clone();
+        let (body, retired_id) = (body.clone(), self.setup().retired_id);
         self.compute(&self.api_workers, move |view| {
+            let request = request.with_highest_id(view.highest_id(retired_id));
             (
                 handle(&view.state, &rights, &request, &body),
                 view.topic.zip(Some(view.position.next_offset)),
@@ -123,7 +124,10 @@ impl Registry {
     pub(super) async fn reserve_ids(&self, partition: &Arc<Partition>) -> Result<(), ApiError> {
         let view = self.view.read().await;
         view.check_complete(Some(partition.topic))?;
-        let (records, offset) = (view.reservation(), view.position.next_offset);
+        let (records, offset) = (
+            view.reservation(self.setup().retired_id),
+            view.position.next_offset,
+        );
         drop(view);
         if records.is_empty() {
             Ok(())

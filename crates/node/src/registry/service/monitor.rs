@@ -93,6 +93,16 @@ impl Registry {
         })
     }
 
+    /// An upper bound on the IDs that the registry assigns until it is disabled. A registry must be
+    /// replaceable even if its topic cannot be read.
+    pub(crate) async fn id_bound(&self) -> i32 {
+        let is_current = self.catch_up().await.is_ok();
+        match self.view.read().await.highest_id(self.setup().retired_id) {
+            0 if is_current => 0,
+            highest => highest.saturating_add(crate::registry::IDS_SKIPPED),
+        }
+    }
+
     /// See [`timberline_registry::State::promotion_problem`].
     pub(crate) async fn promotion_problem(
         &self,
@@ -112,7 +122,7 @@ impl Registry {
             .cloned();
         if let Some(other) = other.filter(|_| !is_forced) {
             return Ok(Some(format!(
-                "topic {} has also been a registry's, and its IDs could be assigned again; a forced promotion ignores that",
+                "topic {} has also been a registry's, and records may need its schemas; a forced promotion ignores that",
                 other.name
             )));
         }

@@ -15,6 +15,7 @@ pub(super) struct Setup {
     pub(super) usable: Result<(), ApiError>,
     /// Whether a topic validates its records although the registry is not usable.
     pub(super) is_missed: bool,
+    pub(super) retired_id: i32,
 }
 
 impl Setup {
@@ -33,6 +34,7 @@ impl Setup {
             topic,
             usable,
             is_missed,
+            retired_id: table.retired_schema_id(),
         }
     }
 }

@@ -7,8 +7,7 @@ use timberline_registry::{Record, State};
 use timberline_state::metadata::plan::TERM_STRIDE;
 use uuid::Uuid;
 
-/// After an unclean recovery or a trim, records may still have IDs that the log has lost.
-const IDS_SKIPPED: i32 = 100_000;
+use crate::registry::IDS_SKIPPED;
 
 #[derive(Default)]
 pub(super) struct View {
@@ -42,15 +41,28 @@ impl View {
         }
     }
 
-    /// The records that must precede the owner's next change.
-    pub(super) fn reservation(&self) -> Vec<Record> {
+    /// The number of IDs that the owner must skip, given the highest one of earlier registries.
+    fn ids_to_skip(&self, retired_id: i32) -> i32 {
         let was_recovered = self.position.term >= self.reserved_in + TERM_STRIDE / 2;
         let was_trimmed = self.position.log_start > self.state.reserved_at().unwrap_or(0);
-        self.state.reservation(if was_recovered || was_trimmed {
+        let lost = if was_recovered || was_trimmed {
             IDS_SKIPPED
         } else {
             0
-        })
+        };
+        lost.max(retired_id.saturating_sub(self.state.highest_id()))
+    }
+
+    /// The highest ID that a record may have.
+    pub(super) fn highest_id(&self, retired_id: i32) -> i32 {
+        self.state
+            .highest_id()
+            .saturating_add(self.ids_to_skip(retired_id))
+    }
+
+    /// The records that must precede the owner's next change.
+    pub(super) fn reservation(&self, retired_id: i32) -> Vec<Record> {
+        self.state.reservation(self.ids_to_skip(retired_id))
     }
 
     /// Whether the log may have lost records that were applied, or tombstones that were not.

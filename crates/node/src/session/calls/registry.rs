@@ -114,6 +114,10 @@ pub(super) async fn alter(
         if role == RegistryRole::Owner {
             Box::pin(check_promotable(session, &request)).await?;
         }
+        let highest_id = match role {
+            RegistryRole::Unspecified => Box::pin(node.registry.id_bound()).await,
+            _ => 0,
+        };
         let plan = |table: &Table| {
             if role == RegistryRole::Unspecified {
                 check_unused(table)?;
@@ -124,6 +128,7 @@ pub(super) async fn alter(
                     .topic(topic.id)
                     .ok_or_else(|| plan::unknown_topic(topic.id))?,
                 role,
+                highest_id,
             )
         };
         node.metadata.change("", plan).await?;

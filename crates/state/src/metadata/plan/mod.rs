@@ -574,5 +574,6 @@ pub fn alter_config(
         topic_id: id_bytes(topic.id),
         set,
         unset,
+        retired_schema_id: 0,
     }))
 }

@@ -9,7 +9,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 use uuid::Uuid;
 
-use super::{Bounds, NewTopic, REGISTRY_LEVEL, create_topic};
+use super::{Bounds, NewTopic, REGISTRY_LEVEL, RETIRED_SCHEMA_IDS_LEVEL, create_topic};
 use crate::metadata::table::{Table, Topic, id_bytes};
 use crate::topic::config::{Explicit, is_compact_policy};
 use crate::topic::name::is_internal;
@@ -115,7 +115,8 @@ pub fn create_registry(
     Ok(command)
 }
 
-/// The command that gives an existing topic a role, or none.
+/// The command that gives an existing topic a role, or none. In that case, no later registry
+/// assigns the IDs up to `highest_id`.
 ///
 /// # Errors
 /// `NOT_SUPPORTED`, or `INVALID_ARGUMENT` if the topic is unsuitable.
@@ -123,6 +124,7 @@ pub fn set_registry_role(
     table: &Table,
     topic: &Topic,
     role: RegistryRole,
+    highest_id: i32,
 ) -> Result<Command, ApiError> {
     check_available(table, &topic.name)?;
     let mut command = pb::AlterTopicConfig {
@@ -132,6 +134,9 @@ pub fn set_registry_role(
     match role {
         RegistryRole::Unspecified => {
             command.unset.push(ROLE.to_owned());
+            if table.feature_level() >= RETIRED_SCHEMA_IDS_LEVEL {
+                command.retired_schema_id = highest_id;
+            }
             command
                 .set
                 .insert(schemas::DISABLED.to_owned(), true.to_string());

@@ -277,6 +277,9 @@ impl Table {
             if restore.replaces_topics {
                 next.group_configs = Arc::default();
             }
+            if next.feature_level() >= timberline_proto::levels::RETIRED_SCHEMA_IDS_LEVEL {
+                next.retired_schema_id = next.retired_schema_id.max(restore.retired_schema_id);
+            }
             for config in &restore.group_configs {
                 next.set_group_config(config);
             }
@@ -400,6 +403,19 @@ mod tests {
             state.damage.map(|at| (at.partition, at.from, at.to)),
             Some((1, 2, 9))
         );
+        assert_eq!(Table::from_snapshot(&table.snapshot()).unwrap(), table);
+    }
+
+    #[test]
+    fn the_first_format_of_retired_schema_ids_opens() {
+        let fixture = include_str!("../../../tests/fixtures/retired-ids-v1/metadata.hex");
+        let mut table = Table::default();
+        let mut ids = Vec::new();
+        for (index, line) in (1..).zip(fixture.lines().filter(|line| !line.starts_with('#'))) {
+            table.apply(index, &decode(line)).unwrap();
+            ids.push(table.retired_schema_id());
+        }
+        assert_eq!(ids, [7, 9, 9]);
         assert_eq!(Table::from_snapshot(&table.snapshot()).unwrap(), table);
     }
 

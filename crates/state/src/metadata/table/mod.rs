@@ -88,6 +88,7 @@ pub struct Table {
     partitions: usize,
     next_producer_id: i64,
     next_replica_id: u64,
+    retired_schema_id: i32,
     requests: Requests,
     /// Replicas to delete, with their brokers.
     tombstones: BTreeMap<u64, i32>,
@@ -253,6 +254,11 @@ impl Table {
     /// First producer ID that no reservation covers.
     pub fn next_producer_id(&self) -> i64 {
         self.next_producer_id
+    }
+
+    /// The highest ID that a disabled schema registry may have assigned.
+    pub fn retired_schema_id(&self) -> i32 {
+        self.retired_schema_id
     }
 
     /// The next unused replica ID. ID 0 belongs to the metadata group.

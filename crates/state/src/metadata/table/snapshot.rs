@@ -63,6 +63,7 @@ impl Table {
             backup: Some(self.backup.0.clone()).filter(|backup| *backup != Default::default()),
             group_configs: self.group_configs_to(),
             store_id: self.store_id.clone(),
+            retired_schema_id: self.retired_schema_id,
         }
     }
 
@@ -88,6 +89,7 @@ impl Table {
             generation: Generation::from_snapshot(snapshot)?,
             backup: Arc::new(Catalog(snapshot.backup.clone().unwrap_or_default())),
             store_id: snapshot.store_id.clone(),
+            retired_schema_id: snapshot.retired_schema_id,
             ..Table::default()
         };
         for grant in &snapshot.epochs {

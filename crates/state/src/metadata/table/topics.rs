@@ -125,6 +125,7 @@ impl Table {
         let id = topic_id(&alter.topic_id).ok_or(Rejected::Malformed("topic id"))?;
         let topic = self.topics.get_mut(&id).ok_or(Rejected::UnknownTopic)?;
         let changed = Arc::make_mut(topic);
+        self.retired_schema_id = self.retired_schema_id.max(alter.retired_schema_id);
         changed.config.extend(alter.set.clone());
         for key in &alter.unset {
             changed.config.remove(key);
