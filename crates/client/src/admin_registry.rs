@@ -169,6 +169,18 @@ impl Admin {
         self.alter_registry(request(RegistryAction::Disable))
     }
 
+    /// Like [`Admin::disable_registry`], but topics may validate their records. Their producers get a
+    /// retriable error until a registry is enabled again.
+    ///
+    /// # Errors
+    /// The request fails or times out.
+    pub fn force_disable_registry(&self) -> BoxFuture<'_, Result<RegistryRole>> {
+        self.alter_registry(v1::AlterRegistryRequest {
+            force: true,
+            ..request(RegistryAction::Disable)
+        })
+    }
+
     fn alter_registry(
         &self,
         request: v1::AlterRegistryRequest,

@@ -129,6 +129,8 @@ def test_a_disabled_registry_is_not_replaced_by_a_new_one(cluster):
     cluster.command("registry", "enable", "--topic", "own")
     assert client.flush(60) == 0
     assert decoded(cluster, "t") == [1]
+    assert "--force" in cluster.run("registry", "disable").stderr
+    cluster.command("registry", "disable", "--force")
 
 
 def test_everything_waits_for_the_feature_level(start):
@@ -141,15 +143,14 @@ def test_everything_waits_for_the_feature_level(start):
         cluster.command(*command.split())
 
 
-def test_ids_are_skipped_after_a_trim(cluster):
-    assert [cluster.register("a", "int"), cluster.register("b", "long")] == [1, 2]
-    cluster.command("registry", "disable")
-    cluster.command("topic", "config", "_schemas", "--set", "cleanup.policy=delete")
-    cluster.command("topic", "trim", "_schemas", "--all", "--yes")
-    cluster.command("topic", "config", "_schemas", "--set", "cleanup.policy=compact")
-    cluster.command("registry", "enable")
-    cluster.command("registry", "promote")
-    assert [cluster.register("c", "float"), cluster.register("d", "string")] == [100_003, 100_004]
+def test_ids_are_skipped_after_each_trim(cluster):
+    ids = [cluster.register("a", "int")]
+    for _ in range(2):
+        cluster.command("registry", "demote")
+        cluster.command("topic", "trim", "_schemas", "--all", "--yes")
+        cluster.command("registry", "promote")
+        ids.append(cluster.register("a", "int"))
+    assert ids == [1, 200_002, 400_003]
 
 
 def test_a_restored_topic_is_not_replaced_by_a_new_registry(start, tmp_path_factory):

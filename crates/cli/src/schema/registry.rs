@@ -49,7 +49,13 @@ enum RegistryCommand {
     /// Stop writing the topic, so that another registry can.
     Demote(AdminArgs),
     /// Stop serving schemas. The topic and its records are kept.
-    Disable(AdminArgs),
+    Disable {
+        /// Continue although topics validate their records. They accept none without a registry.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
     /// Copy another registry's schemas and settings, with their IDs and versions.
     Import {
         /// The other registry. Credentials are given as for `timberline schema list --registry-url`.
@@ -98,7 +104,14 @@ pub(crate) async fn run(args: RegistryArgs) -> Result<(), Failure> {
                 .await?,
         ),
         RegistryCommand::Demote(common) => (common, common.admin().await?.demote_registry().await?),
-        RegistryCommand::Disable(common) => {
+        RegistryCommand::Disable {
+            force: true,
+            common,
+        } => (
+            common,
+            common.admin().await?.force_disable_registry().await?,
+        ),
+        RegistryCommand::Disable { common, .. } => {
             (common, common.admin().await?.disable_registry().await?)
         }
     };

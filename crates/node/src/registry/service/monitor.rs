@@ -93,7 +93,7 @@ impl Registry {
         })
     }
 
-    /// An upper bound on the IDs that the registry assigns until it is disabled. A registry must be
+    /// An upper bound on the IDs that the registry assigns until its role changes. A registry must be
     /// replaceable even if its topic cannot be read.
     pub(crate) async fn id_bound(&self) -> i32 {
         let is_current = self.catch_up().await.is_ok();

@@ -50,7 +50,7 @@ impl View {
         } else {
             0
         };
-        lost.max(retired_id.saturating_sub(self.state.highest_id()))
+        lost.saturating_add(retired_id.saturating_sub(self.state.highest_id()).max(0))
     }
 
     /// The highest ID that a record may have.

@@ -114,12 +114,14 @@ pub(super) async fn alter(
         if role == RegistryRole::Owner {
             Box::pin(check_promotable(session, &request)).await?;
         }
-        let highest_id = match role {
-            RegistryRole::Unspecified => Box::pin(node.registry.id_bound()).await,
+        let highest_id = match (role_of(&topic), role) {
+            (RegistryRole::Owner, _) | (_, RegistryRole::Unspecified) => {
+                Box::pin(node.registry.id_bound()).await
+            }
             _ => 0,
         };
         let plan = |table: &Table| {
-            if role == RegistryRole::Unspecified {
+            if role == RegistryRole::Unspecified && !request.force {
                 check_unused(table)?;
             }
             plan::set_registry_role(
@@ -148,7 +150,7 @@ fn check_unused(table: &Table) -> Result<(), ApiError> {
         Some(topic) => Err(ApiError::invalid(
             "action",
             format!(
-                "the topic `{}` validates its records, and would reject all of them",
+                "the topic `{}` validates its records, and would accept none until a registry is enabled again; `registry disable --force` permits that",
                 topic.name
             ),
         )),

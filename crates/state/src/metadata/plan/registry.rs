@@ -115,7 +115,7 @@ pub fn create_registry(
     Ok(command)
 }
 
-/// The command that gives an existing topic a role, or none. In that case, no later registry
+/// The command that gives an existing topic a role, or none. No later owner
 /// assigns the IDs up to `highest_id`.
 ///
 /// # Errors
@@ -134,15 +134,16 @@ pub fn set_registry_role(
     match role {
         RegistryRole::Unspecified => {
             command.unset.push(ROLE.to_owned());
-            if table.feature_level() >= RETIRED_SCHEMA_IDS_LEVEL {
-                command.retired_schema_id = highest_id;
-            }
+
             command
                 .set
                 .insert(schemas::DISABLED.to_owned(), true.to_string());
         }
         RegistryRole::Follower => command.set = [(ROLE.to_owned(), FOLLOWER.to_owned())].into(),
         RegistryRole::Owner => command.set = [(ROLE.to_owned(), OWNER.to_owned())].into(),
+    }
+    if table.feature_level() >= RETIRED_SCHEMA_IDS_LEVEL {
+        command.retired_schema_id = highest_id;
     }
     let mut after = topic.config.clone();
     after.extend(command.set.clone());
