@@ -39,6 +39,8 @@ pub struct State {
     reserved_at: Option<i64>,
     /// The highest ID when the global mode became `IMPORT`.
     pub(crate) highest_before_import: i32,
+    /// The highest ID that had a schema then.
+    pub(crate) kept_before_import: i32,
     /// Removed keys that could return after compaction: `CLEAR_SUBJECT` has left them without a
     /// tombstone, or theirs has only one of the spellings.
     cleared: HashSet<Key>,

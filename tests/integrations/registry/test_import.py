@@ -92,3 +92,15 @@ def test_an_import_respects_the_mode_of_an_existing_subject(start):
     target.rest("PUT", "/mode/a", {"mode": "READONLY"})
     assert "allows no import" in target.run("registry", "import", source.urls(), "--force").stderr
     assert target.query("registry", "status")["mode"] == "READWRITE"
+
+
+def test_an_import_of_reused_ids_can_be_repeated(start):
+    source, target = start(), start()
+    for cluster in (source, target):
+        cluster.register("a", "int")
+        cluster.rest("DELETE", "/subjects/a")
+    target.rest("DELETE", "/subjects/a?permanent=true")
+    target.rest("PUT", "/mode", {"mode": "IMPORT"})
+    target.register("a", "int", id=1)
+    target.command("registry", "import", source.urls(), "--reuse-ids")
+    assert target.rest("GET", "/subjects") == []

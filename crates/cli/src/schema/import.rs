@@ -173,7 +173,7 @@ fn check_conflicts(source: &Versions, target: &Versions) -> Result<(), Failure> 
 
 /// Whether a version of the target is not from an interrupted import.
 fn is_own(version: &Value, mode: &Value) -> bool {
-    version["id"].as_u64() <= mode["maxId"].as_u64()
+    version["id"].as_u64() <= mode["keptId"].as_u64().or(mode["maxId"].as_u64())
 }
 
 /// `mode` is the target's, with its highest ID before the import.

@@ -112,6 +112,14 @@ impl Call<'_> {
         }
     }
 
+    /// The highest ID that has a schema, without those of the import in progress.
+    fn kept_id(&self) -> i32 {
+        match self.state.mode(None) {
+            IMPORT => self.state.kept_before_import,
+            _ => self.state.schemas.keys().copied().max().unwrap_or(0),
+        }
+    }
+
     pub(super) fn mode(&self, scope: Option<&str>) -> Result<Value> {
         let mode = match (
             self.require_read(scope)?,
@@ -128,6 +136,7 @@ impl Call<'_> {
         let mut json = json!({"mode": mode});
         if self.request.flag("fetchMaxId") {
             json["maxId"] = self.used_id().into();
+            json["keptId"] = self.kept_id().into();
         }
         Ok(json)
     }
@@ -149,6 +158,7 @@ impl Call<'_> {
         let mut value = response.clone();
         if (scope, mode) == (None, IMPORT) && self.used_id() > 0 {
             value["usedId"] = self.used_id().into();
+            value["keptId"] = self.kept_id().into();
         }
         let mut records = self.state.records(&Key::Mode(owned(scope)), Some(value));
         if mode == IMPORT {

@@ -137,6 +137,9 @@ impl State {
             Key::Mode(scope) => {
                 if scope.is_none() {
                     self.highest_before_import = number(&json, "usedId").unwrap_or(0);
+                    self.kept_before_import = json["keptId"]
+                        .as_i64()
+                        .map_or(self.highest_before_import, |id| id as i32);
                 }
                 self.modes.insert(scope, decode_mode(&json)?);
             }
