@@ -360,7 +360,7 @@ async fn trim(args: TrimArgs) -> Result<(), Failure> {
         admin.describe_topic(name).await?;
     }
     if !args.dry_run && !args.yes {
-        confirm_all(&names, "permanently delete these records")?;
+        confirm_all(&admin, &names, "permanently delete these records").await?;
     }
     for_each(
         &names,
@@ -469,7 +469,7 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
             1 => "delete it and all its records",
             _ => "delete them and all their records",
         };
-        confirm_all(&existing, action)?;
+        confirm_all(&admin, &existing, action).await?;
     }
     for_each(
         &names,

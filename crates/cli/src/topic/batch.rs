@@ -3,6 +3,7 @@
 use std::io::{Write, stderr};
 
 use serde_json::{Value, json};
+use timberline_client::Admin;
 
 use crate::confirm::confirm;
 use crate::failure::Failure;
@@ -82,7 +83,7 @@ pub(super) async fn for_each(
 }
 
 /// Asks for the name of one topic, or lists several and asks for their number.
-pub(super) fn confirm_all(names: &[String], action: &str) -> Result<(), Failure> {
+fn ask(names: &[String], action: &str) -> Result<(), Failure> {
     match names {
         [] => Ok(()),
         [name] => confirm("topic's name", name, action),
@@ -95,5 +96,24 @@ pub(super) fn confirm_all(names: &[String], action: &str) -> Result<(), Failure>
             );
             confirm("number of topics", &names.len().to_string(), action)
         }
+    }
+}
+
+/// Prompts, and fails if one of the topics is replaced meanwhile.
+pub(super) async fn confirm_all(
+    admin: &Admin,
+    names: &[String],
+    action: &str,
+) -> Result<(), Failure> {
+    let before = admin.list_topics(true).await?;
+    ask(names, action)?;
+    let after = admin.list_topics(true).await?;
+    let mut named = after.iter().filter(|topic| names.contains(&topic.name));
+    match named.find(|topic| before.iter().all(|old| old.topic_id != topic.topic_id)) {
+        Some(topic) => Err(Failure::failed(format!(
+            "{} was created again during the prompt; nothing was changed",
+            topic.name
+        ))),
+        None => Ok(()),
     }
 }

@@ -95,8 +95,18 @@ pub(super) async fn reset(cluster: &Overview, form: Reset) -> Result<Report, Api
             })
             .await?
             .results;
-        if let Some(error) = now.iter().find_map(|at| at.error.as_ref()) {
-            return Err(ApiError::from_item(error));
+        if let Some((partition, error)) = now
+            .iter()
+            .find_map(|at| Some((at.partition, at.error.as_ref()?)))
+        {
+            let message = format!(
+                "partition {partition}: {}; nothing was changed, so go back and preview again",
+                error.message
+            );
+            return Err(ApiError {
+                message,
+                ..ApiError::from_item(error)
+            });
         }
         check_unchanged(&confirmed.before, &before(&now))?;
     }

@@ -43,8 +43,8 @@ pub(super) struct Configure {
 #[serde(deny_unknown_fields)]
 pub(super) struct Delete {
     topic: String,
-    /// The topic's ID.
-    confirmed: Option<Vec<u8>>,
+    /// The topic's ID, and a hash of its settings.
+    confirmed: Option<(Vec<u8>, serde_json::Value)>,
 }
 
 fn pairs(settings: &BTreeMap<String, String>) -> impl Iterator<Item = String> {
@@ -160,8 +160,19 @@ pub(super) async fn configure(cluster: &Overview, form: Configure) -> Result<Rep
 
 pub(super) async fn delete(cluster: &Overview, form: Delete) -> Result<Report, ApiError> {
     let (name, mut request) = (&form.topic, v1::DeleteTopicRequest::default());
-    if let Some(id) = &form.confirmed {
+    cluster.allow(
+        timberline_node::Operation::Delete,
+        timberline_node::Resource::Topic(name),
+    )?;
+    let settings = cluster
+        .table()
+        .topic_named(name)
+        .map(|topic| format!("{:?}", (topic.partitions.len(), &topic.config)));
+    let settings =
+        json!(xxhash_rust::xxh3::xxh3_64(settings.unwrap_or_default().as_bytes()).to_string());
+    if let Some((id, confirmed)) = &form.confirmed {
         request.topic = Some(previewed(cluster, name, id)?);
+        check_unchanged(confirmed, &settings)?;
         cluster.call(request).await?;
         return Ok(Report::of(format!("Deleted {name}.")));
     }
@@ -176,7 +187,7 @@ pub(super) async fn delete(cluster: &Overview, form: Delete) -> Result<Report, A
     let offsets = (states.len() == info.partitions.len()).then(|| offsets.sum::<i64>());
     let queues = queues_of(cluster, name).await.map(|ids| ids.join(", "));
     let mut warnings =
-        vec!["Its records are deleted, and the positions of its groups and queues.".to_owned()];
+        vec!["Its records are deleted, including any that arrive until you confirm, and the positions of its groups and queues.".to_owned()];
     let table = cluster.table();
     if table
         .configured_groups()
@@ -192,7 +203,7 @@ pub(super) async fn delete(cluster: &Overview, form: Delete) -> Result<Report, A
         rows: vec![json!([name, info.partitions.len(), offsets, known(queues)])],
         warnings,
         command: Command::new("topic delete", name).line(),
-        confirmed: json!(info.topic_id[..]),
+        confirmed: json!([info.topic_id[..], settings]),
         ..Report::of(format!("{name} will be deleted."))
     })
 }
