@@ -187,12 +187,14 @@ async function previewsAreExact(alice) {
   const act = async (name, request) => (await alice.request(`actions/${name}`, request))[1];
   for (const [name, request, meanwhile] of [
     ["configure-topic", { topic: "team-orders", set: { "retention.ms": "60000" } }, "topic config team-orders --set retention.bytes=1000000"],
+    ["delete-topic", { topic: "team-orders" }, "topic config team-orders --set retention.ms=-1"],
     ["reset-offsets", { group: "team-b", topic: "team-orders", to: "end" }, "group seek team-b --topic team-orders --to 1"],
   ]) {
     const { confirmed } = await act(name, request);
     run(meanwhile);
     assert.match((await act(name, { ...request, confirmed })).error.message, /out of date/);
   }
+  run("produce team-orders --format json --profile alice", JSON.stringify({ topic: "elsewhere", partition: 0, offset: 0, value: "4" }));
   const queue = "team-jobs-375";
   run(`produce ${queue}`, "1");
   shell(`timberline queue work ${queue} -n 1 -- sh -c 'exit 65'`);

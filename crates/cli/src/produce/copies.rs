@@ -87,7 +87,14 @@ impl CopyPartitioner {
             same if *same == *self.topic => None,
             other => match Handle::current().block_on(self.client.metadata(other)) {
                 Ok(topic) => Some(topic.partitions.len()),
-                Err(error) if error.reason() == Some(Reason::UnknownTopic) => None,
+                Err(error)
+                    if matches!(
+                        error.reason(),
+                        Some(Reason::UnknownTopic | Reason::PermissionDenied)
+                    ) =>
+                {
+                    None
+                }
                 Err(error) => return Err(error),
             },
         };
