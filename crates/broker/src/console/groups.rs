@@ -69,8 +69,41 @@ fn has_hidden_topics(cluster: &Overview, group: &GroupHistory) -> bool {
         .any(|topic| !cluster.shows(Resource::Topic(topic)))
 }
 
+/// Has the visitor's first matching groups sampled. Returns the reasons why their samples are incomplete.
+pub(super) fn request_samples(
+    console: &Console,
+    cluster: &Overview,
+    filter: &str,
+    count: usize,
+) -> Vec<String> {
+    let (history, mut unsampled) = (&mut *console.history.lock(), 0);
+    let matching = history
+        .group_ids
+        .iter()
+        .filter(|id| id.contains(filter) && cluster.shows(Resource::Group(id)));
+    for (at, id) in matching.take(count).enumerate() {
+        let has_room = history.requested_groups.len() < 4 * GROUPS_MAX
+            || history.requested_groups.contains_key(id);
+        if at < GROUPS_MAX && has_room {
+            history
+                .requested_groups
+                .insert(id.clone(), std::time::Instant::now());
+        }
+        unsampled += usize::from(!history.groups.contains_key(id));
+    }
+    let mut errors = history.group_errors.clone();
+    if unsampled > 0 {
+        errors.push(format!("{unsampled} of the groups have not been sampled"));
+    }
+    if !history.has_sampled_groups {
+        errors.push("the groups have not been sampled yet".to_owned());
+    }
+    errors
+}
+
 pub(super) fn list(console: &Console, cluster: &Overview, filter: &str) -> List {
-    let history = &mut *console.history.lock();
+    let errors = request_samples(console, cluster, filter, LISTED_MAX);
+    let history = &*console.history.lock();
     let visible = Vec::from_iter(
         history
             .group_ids
@@ -78,15 +111,7 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str) -> List 
             .filter(|id| cluster.shows(Resource::Group(id))),
     );
     let matching = || visible.iter().copied().filter(|id| id.contains(filter));
-    for id in matching().take(LISTED_MAX) {
-        if history.requested_groups.len() < 4 * GROUPS_MAX
-            || history.requested_groups.contains_key(id)
-        {
-            history
-                .requested_groups
-                .insert(id.clone(), std::time::Instant::now());
-        }
-    }
+
     let found = || shown_groups(cluster, history).filter(|(id, _)| id.contains(filter));
     let rows = found().take(LISTED_MAX).map(|(id, group)| {
         let mut filtered;
@@ -128,19 +153,7 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str) -> List 
             lag_ms_chart: group.lag_ms.clone(),
         }
     });
-    let mut errors = history.group_errors.clone();
-    let unsampled = matching()
-        .take(LISTED_MAX)
-        .filter(|id| !history.groups.contains_key(*id))
-        .count();
-    if unsampled > 0 {
-        errors.push(format!(
-            "{unsampled} of the groups have not been sampled yet"
-        ));
-    }
-    if !history.has_sampled_groups {
-        errors.push("the groups have not been sampled yet".to_owned());
-    }
+
     List {
         me: cluster.me(),
         sample_ms: SAMPLE_MS,

@@ -11,7 +11,7 @@ use timberline_proto::internal as pb;
 use timberline_proto::v1;
 
 use super::Console;
-use super::groups::shown_groups;
+use super::groups::{request_samples, shown_groups};
 use super::history::{GroupHistory, History, SAMPLE_MS, Series};
 use super::racks::{PartitionView, ReplicaHealth, Role};
 use timberline_node::{Operation, Overview, Resource};
@@ -34,6 +34,8 @@ pub(super) struct List {
     /// Number of topics that match the filter; `count` is the total.
     found: usize,
     count: usize,
+    /// Why groups may be missing.
+    group_errors: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -103,6 +105,7 @@ fn slowest_group_by_topic<'a>(
 }
 
 pub(super) fn list(console: &Console, cluster: &Overview, filter: &str, internal: bool) -> List {
+    let group_errors = request_samples(console, cluster, "", usize::MAX);
     let live = cluster.live_brokers();
     let table = cluster.table();
     let history = console.history.lock();
@@ -149,6 +152,7 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str, internal
     });
     List {
         me: cluster.me(),
+        group_errors,
         sample_ms: SAMPLE_MS,
         topics: rows.collect(),
         found: found.len(),
@@ -178,6 +182,8 @@ pub(super) struct TopicPage {
     bytes: Option<u64>,
     /// `None` if that is unknown.
     queues: Option<Vec<String>>,
+    /// Why groups may be missing.
+    group_errors: Vec<String>,
     /// What the visitor's ACLs permit.
     may_read: bool,
     may_configure: bool,
@@ -332,6 +338,7 @@ pub(super) async fn details(
         })
         .collect();
     brokers.sort_by(|a, b| (&a.rack, a.id).cmp(&(&b.rack, b.id)));
+    let group_errors = request_samples(console, cluster, "", usize::MAX);
     let history = console.history.lock();
     let sampled = history.topics.get(&topic.id);
     let groups = shown_groups(cluster, &history).filter_map(|(id, group)| {
@@ -342,6 +349,7 @@ pub(super) async fn details(
     let mut groups: Vec<SlowestGroup> = groups.collect();
     groups.sort_by_key(|entry| std::cmp::Reverse((entry.lag_ms, entry.lag)));
     Ok(TopicPage {
+        group_errors,
         me: cluster.me(),
         write: cluster.config().console.write && !is_internal(name) && may(Operation::Write),
         bytes: sampled.and_then(|entry| entry.bytes),

@@ -25,6 +25,7 @@ export class Pager {
     this.isSearch = Object.keys(filters).length > 0;
     this.scanned = 0;
     this.errors = [];
+    this.gaps = [];
   }
 
   /** @type {(get: Get, cursors: Cursor[], limit: number) => Promise<void>} */
@@ -33,8 +34,9 @@ export class Pager {
     const found = await get({ ...this.query, cursors: positions.join(","), limit });
     this.scanned += found.scanned;
     this.decodingError ??= found.decoding_error;
-    found.partitions.forEach((range, at) => {
+    for (const [at, range] of found.partitions.entries()) {
       const cursor = cursors[at];
+      if (range.error && !this.isBackward && (await this.skipDeleted(get, cursor))) continue;
       const rows = found.records.filter((row) => row.partition === cursor.partition);
       const offset = this.isBackward ? range.first ?? rows[0]?.offset : range.next;
       cursor.end ??= range.end;
@@ -42,7 +44,20 @@ export class Pager {
       const error = range.error ?? (hasMore && offset === cursor.offset && `nothing can be read at offset ${offset}`);
       if (error) this.errors.push(`Partition ${cursor.partition}: ${error}`);
       Object.assign(cursor, { offset, rows: this.isBackward ? rows.reverse() : rows, isRead: Boolean(error) || !hasMore });
-    });
+    }
+  }
+
+  /**
+   * Moves a cursor that retention has overtaken to the partition's start, and returns whether it did.
+   * @type {(get: Get, cursor: Cursor) => Promise<boolean>}
+   */
+  async skipDeleted(get, cursor) {
+    if (cursor.offset === undefined) return false;
+    const [{ start }] = (await get({ start: true, cursors: cursor.partition, limit: 1 })).partitions;
+    if (!(start > cursor.offset)) return false;
+    this.gaps.push(`Partition ${cursor.partition}: offsets ${cursor.offset} to ${start - 1} were deleted meanwhile.`);
+    cursor.offset = start;
+    return true;
   }
 
   /**

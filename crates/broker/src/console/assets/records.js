@@ -48,13 +48,15 @@ const localTime = (ms) => moment(ms).replace(" ", "T");
  */
 function searchForm(numbers, context) {
   const search = (name, placeholder) => h("input", { type: "search", name, placeholder, maxlength: 1000, autocomplete: "off", "data-filter": name === "value" });
+  const linked = context.query.get("partition");
+  const choices = linked && !numbers.map(String).includes(linked) ? [...numbers, linked] : numbers;
   const fields = {
     value: search("value", "contains  ( / )"),
     where: search("where", "user.id = 7 && cents > 100"),
     key: search("key", ""),
     match: select("match", [["", "contains"], ["exact", "equals"]]),
     header: search("header", "name=text"),
-    partition: select("partition", [["", "all"], ...numbers.map((number) => [number, number])]),
+    partition: select("partition", [["", "all"], ...choices.map((number) => [number, number])]),
     show: select("from", [["tail", "newest"], ["start", "from beginning"], ["offset", "from offset"], ["time", "from time"]]),
     at: h("input", { name: "offset", type: "number", min: 0, placeholder: 0, "aria-label": "offset" }),
     limit: select("limit", [[50, 50], [10, 10], [200, 200]]),
@@ -131,7 +133,7 @@ export function browser(data, context) {
   let records = [];
   let pager, controller, timer;
 
-  const display = () => show(result, notices("warn", pager?.errors ?? []),
+  const display = () => show(result, notices("warn", pager?.errors ?? []), notices("warn", pager?.gaps ?? []),
     pager?.decodingError && notices("warn", [`Some records were searched only as bytes, because they could not be decoded: ${pager.decodingError}`]),
     records.length === 0 ? h("p", { class: "quiet" }, "No records on this page.") : sortable(h("div", null, table(topic, records, form.formats(), context))));
 

@@ -8,7 +8,7 @@ import { brokerLink, fact } from "./parts.js";
 import { form } from "./produce.js";
 import { browser } from "./records.js";
 import { chip } from "./racks.js";
-import { lag } from "./topics.js";
+import { lag, missingGroups } from "./topics.js";
 
 export const title = (name) => name;
 // The other parameters in the URL belong to the record browser.
@@ -82,7 +82,7 @@ export function render(data, context) {
     h("dl", { class: "facts", id: "details", tabindex: -1 }, fact("id", h("span", { class: "id" }, data.id))),
     data.write && form(data, context),
     chart("Records per second", data.rate_chart, rate, data.sample_ms),
-    h("section", null, h("h2", null, "Groups"),
+    h("section", null, h("h2", null, "Groups"), missingGroups(data),
       data.groups.length === 0 ? h("p", { class: "quiet" }, "No sampled group that you may see has committed offsets for this topic.")
         : h("ul", { class: "plain" }, data.groups.map((one) => h("li", { key: one.group }, h("a", { href: context.href("groups", one.group) }, one.group), " ", lag(one.lag, one.lag_ms))))),
     settings(data.config, "this topic", mayConfigure && ((one) => configureTopic(context, name, "Edit", `${one.key}=${one.value}`))),

@@ -14,6 +14,8 @@ export function lag(records, ms) {
   return h("span", { class: ms >= 300_000 ? "lag bad" : ms >= 60_000 ? "lag warn" : "lag" }, `${count(records)} · ${span(ms)}`);
 }
 
+export const missingGroups = ({ group_errors: [cause] }) => cause && h("p", { class: "notice warn" }, `Groups and their lag may be missing: ${cause}.`);
+
 function trouble(topic) {
   return [
     topic.leaderless > 0 && h("span", { class: "badge bad" }, `? ${count(topic.leaderless)} leaderless`),
@@ -29,6 +31,7 @@ export function render(data, context) {
       h("label", { class: "check" }, h("input", { type: "checkbox", key: "internal", keep: true, checked: context.query.get("internal") === "true",
         onchange: (event) => context.set({ internal: event.target.checked }) }), " internal topics"),
       filter(context, "topics")),
+    missingGroups(data),
     data.topics.length < data.found && h("p", { class: "quiet" }, `${count(data.topics.length)} of ${many(data.found, "topic")} are shown; use the filter to find others.`),
     data.topics.length === 0 ? h("p", { class: "quiet" }, data.count === 0 ? "There are no topics that you may see." : "No topics match the filter.")
       : h("table", { class: "stack" },
