@@ -121,7 +121,7 @@ impl ClientArgs {
             // A profile may become the current one later.
             None => vec![(
                 BOOTSTRAP,
-                variable(BOOTSTRAP).or(Some(super::DEFAULT_BOOTSTRAP.to_owned())),
+                variable(BOOTSTRAP).or(Some(self.bootstrap.clone())),
             )],
         })
     }
