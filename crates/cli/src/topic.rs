@@ -9,7 +9,9 @@ use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use timberline_client::{Admin, ConfigChange, NewTopic, Reason, TopicInfo, TrimTarget};
+use timberline_client::{
+    Admin, ConfigChange, ConfigEntry, ConfigSource, NewTopic, Reason, TopicInfo, TrimTarget,
+};
 
 use self::batch::{Report, confirm_all, for_each};
 use self::show::{config_table, config_value, description_table, description_value};
@@ -224,7 +226,7 @@ async fn create(args: CreateArgs) -> Result<(), Failure> {
                 }
                 (json!({"name": name}), false)
             }
-            created => (topic_value(&created?), true),
+            Ok(_) if args.dry_run => (json!({"name": name, "topic_id": null, "partitions": args.partitions, "replication_factor": args.replication_factor, "internal": false}), true), created => (topic_value(&created?), true),
         };
         if args.if_not_exists {
             value["created"] = (is_new && !args.dry_run).into();
@@ -316,10 +318,13 @@ async fn config(args: ConfigArgs) -> Result<(), Failure> {
         args.topics.is_single(),
         args.common.output,
         async |name| {
-            let entries = match changes.is_empty() {
+            let mut entries = match changes.is_empty() {
                 true => admin.describe_config(name).await?,
                 false => admin.alter_config(name, &changes, args.dry_run).await?,
             };
+            if args.dry_run {
+                entries = predicted(admin.describe_config(name).await?, &changes);
+            }
             let planned = |change: &ConfigChange| match &change.value {
                 Some(value) => format!("would set {}={value}\n", change.key),
                 None => format!("would reset {}\n", change.key),
@@ -334,6 +339,35 @@ async fn config(args: ConfigArgs) -> Result<(), Failure> {
     .await
 }
 
+/// A configuration as it would be after the changes.
+fn predicted(mut entries: Vec<ConfigEntry>, changes: &[ConfigChange]) -> Vec<ConfigEntry> {
+    for ConfigChange { key, value } in changes {
+        let source = if value.is_some() {
+            ConfigSource::Topic
+        } else {
+            ConfigSource::Default
+        };
+        match (
+            entries.iter_mut().find(|entry| entry.key == *key),
+            value.clone(),
+        ) {
+            (Some(entry), value) => {
+                (entry.value, entry.source) =
+                    (value.unwrap_or_else(|| entry.default_value.clone()), source)
+            }
+            (None, Some(value)) => entries.push(ConfigEntry {
+                key: key.clone(),
+                value,
+                source,
+                default_value: String::new(),
+                documentation: String::new(),
+            }),
+            (None, None) => {}
+        }
+    }
+    entries
+}
+
 async fn add_partitions(args: AddPartitionsArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
     let names = args.topics.resolve(&admin).await?;
@@ -346,7 +380,13 @@ async fn add_partitions(args: AddPartitionsArgs) -> Result<(), Failure> {
             crate::queue::warn_of_ordered_queues(&admin, name).await;
             let has = if args.dry_run { "would have" } else { "has" };
             let text = format!("{name} {has} {}\n", count(args.total, "partition"));
-            Ok(Report::new(topic_value(&info), text))
+            let mut value = topic_value(&if args.dry_run {
+                admin.describe_topic(name).await?.topic
+            } else {
+                info
+            });
+            value["partitions"] = args.total.into();
+            Ok(Report::new(value, text))
         },
     )
     .await
