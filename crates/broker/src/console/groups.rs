@@ -77,6 +77,7 @@ pub(super) fn request_samples(
     count: usize,
 ) -> Vec<String> {
     let (history, mut unsampled) = (&mut *console.history.lock(), 0);
+    let (mut partial, mut age_ms, now_ms) = (0, 0, timberline_node::now_ms());
     let matching = history
         .group_ids
         .iter()
@@ -89,11 +90,30 @@ pub(super) fn request_samples(
                 .requested_groups
                 .insert(id.clone(), std::time::Instant::now());
         }
-        unsampled += usize::from(!history.groups.contains_key(id));
+        let Some(group) = history.groups.get(id) else {
+            unsampled += 1;
+            continue;
+        };
+        age_ms = age_ms.max(now_ms - group.at_ms);
+        partial += usize::from(
+            group
+                .last
+                .partitions
+                .iter()
+                .any(|at| at.lag.is_none() && cluster.shows(Resource::Topic(&at.topic))),
+        );
     }
     let mut errors = history.group_errors.clone();
     if unsampled > 0 {
         errors.push(format!("{unsampled} of the groups have not been sampled"));
+    }
+    if partial > 0 {
+        errors.push(format!(
+            "the lag of {partial} of the groups omits partitions in which it is unknown"
+        ));
+    }
+    if age_ms > 3 * SAMPLE_MS as i64 {
+        errors.push(format!("the samples are up to {} s old", age_ms / 1000));
     }
     if !history.has_sampled_groups {
         errors.push("the groups have not been sampled yet".to_owned());

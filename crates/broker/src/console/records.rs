@@ -230,7 +230,11 @@ pub(super) async fn list(
     for (number, response) in join_all(requests).await {
         match response {
             Ok(response) => list.take(number, response),
-            Err(error) if partition.is_some() || error.reason == Some(Reason::InvalidArgument) => {
+            Err(error)
+                if partition.is_some()
+                    && !query.text("cursors").is_some_and(|text| text.contains(':'))
+                    || error.reason == Some(Reason::InvalidArgument) =>
+            {
                 return Err(error);
             }
             Err(error) => list.partitions.push(PartitionRecords {

@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { showJobs } from "./jobs.js";
 
 export function recordLink({ topic, partition, offset }, context) {
-  const query = offset === null ? "" : `?partition=${partition}&offset=${offset}`;
+  const query = offset === null ? "" : `?partition=${partition}&offset=${offset}${location.hash.startsWith("#/groups/") ? "&next=true" : ""}`;
   return h("a", { href: context.href("topics", topic) + query }, `${topic} / ${partition}`);
 }
 

@@ -20,7 +20,7 @@ export function render(data, context) {
     h("h1", null, "Groups"),
     h("div", { class: "strip" }, filter(context, "groups"),
       data.errors.length > 0 && context.query.has("q") && h("a", { href: context.href("groups", context.query.get("q")) }, "Open the group with this ID")),
-    data.errors.map((error) => h("p", { class: "notice warn" }, `Some groups are missing: ${error}`)),
+    data.errors.map((error) => h("p", { class: "notice warn" }, `The list is incomplete: ${error}`)),
     data.groups.length < data.found && h("p", { class: "quiet" }, `${count(data.groups.length)} of ${many(data.found, "group")} are shown; use the filter to find others.`),
     data.groups.length === 0 ? h("p", { class: "quiet" }, data.count === 0 ? "No groups found yet." : "No groups match the filter.")
       : h("table", { class: "stack" },

@@ -96,6 +96,7 @@ function searchForm(numbers, context) {
       time_ms: !time.hidden && timeMs(),
       follow: follow.checked,
       offset: false,
+      next: false,
     }),
     pager() {
       const { key, ...filters } = Object.fromEntries(["key", "value", "where", "header"].map((name) => [name, fields[name].value]).filter(([, text]) => text !== ""));
@@ -186,7 +187,9 @@ export function browser(data, context) {
   };
 
   follow.onchange = search;
-  fields.keys.onchange = fields.values.onchange = () => {
+  fields.keys.onchange = fields.values.onchange = (event) => {
+    // The format decides how the searched key is read.
+    if (event.target === fields.keys && (fields.key.value !== "" || context.query.has("key"))) return search(event);
     context.remember({ keys: fields.keys.value, values: fields.values.value });
     display();
   };
@@ -202,8 +205,12 @@ export function browser(data, context) {
   queueMicrotask(async () => {
     if (!result.isConnected) return;
     await load();
-    const linked = context.query.has("offset") && result.isConnected && records.find((row) => row.state !== "aborted");
+    if (!context.query.has("offset") || !result.isConnected) return;
+    // A group's position may be that of a marker or of an aborted record.
+    const offset = context.query.get("offset");
+    const linked = records.find((row) => (context.query.has("next") ? row.state !== "aborted" : String(row.offset) === offset));
     if (linked) openRecord(topic, linked, form.formats(), context);
+    else if (records.length > 0) show(status, h("b", { class: "bad" }, `The linked record at offset ${offset} was not found.`));
   });
   // Only narrow screens hide the options.
   const options = h("button", { type: "button", class: "options", "aria-expanded": String(form.hasOptions) }, "Search options");

@@ -14,7 +14,7 @@ export function lag(records, ms) {
   return h("span", { class: ms >= 300_000 ? "lag bad" : ms >= 60_000 ? "lag warn" : "lag" }, `${count(records)} · ${span(ms)}`);
 }
 
-export const missingGroups = ({ group_errors: [cause] }) => cause && h("p", { class: "notice warn" }, `Groups and their lag may be missing: ${cause}.`);
+export const missingGroups = ({ group_errors: causes }) => causes.length > 0 && h("p", { class: "notice warn" }, `Groups and their lag may be incomplete: ${causes.slice(0, 3).join("; ")}.`);
 
 function trouble(topic) {
   return [
