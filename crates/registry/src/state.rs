@@ -15,7 +15,7 @@ use timberline_schema::{Schema, SchemaId};
 
 use crate::definition::Definition;
 use crate::record::{Key, Record, Registration};
-use crate::settings::{Config, READ_ONLY_OVERRIDE, READ_WRITE};
+use crate::settings::{Config, IMPORT, READ_ONLY_OVERRIDE, READ_WRITE};
 
 /// No more is added to a registry of this size.
 pub(crate) const STORED_BYTES_MAX: usize = 256 << 20;
@@ -254,6 +254,11 @@ impl State {
         let mut records = Vec::from_iter(cleared.flat_map(|key| self.records(key, None)));
         if !is_kept || lost > 0 {
             records.extend(self.reserve(self.highest_id.saturating_add(lost)));
+        }
+        if lost > 0 && self.mode(None) == IMPORT {
+            // The lost history may have ended the import, and assigned other IDs.
+            let mode = json!({"mode": IMPORT, "usedId": self.highest_id.saturating_add(lost), "keptId": self.kept_before_import});
+            records.extend(self.records(&Key::Mode(None), Some(mode)));
         }
         records
     }

@@ -104,3 +104,16 @@ def test_an_import_of_reused_ids_can_be_repeated(start):
     target.register("a", "int", id=1)
     target.command("registry", "import", source.urls(), "--reuse-ids")
     assert target.rest("GET", "/subjects") == []
+
+
+def test_an_unfinished_import_meets_no_other_ids(start):
+    source, target = start(), start()
+    source.register("a", "int")
+    target.rest("PUT", "/mode/own", {"mode": "READWRITE"})
+    target.rest("PUT", "/mode", {"mode": "IMPORT", "maxId": 1})
+    assert "mode IMPORT" in target.run("schema", "register", "own", "-", "--type", "avro", stdin='"long"').stderr
+    target.command("registry", "demote")
+    target.command("registry", "promote")
+    for _ in range(2):
+        assert "--reuse-ids" in target.run("registry", "import", source.urls()).stderr
+        target.rest("PUT", "/config", {"compatibility": "FULL"})

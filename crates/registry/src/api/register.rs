@@ -83,7 +83,8 @@ impl Call<'_> {
             return self.unchanged(subject, found);
         }
         self.check_writable(Some(subject))?;
-        if is_import || id.is_some() {
+        // An assigned ID could collide with those that are still to be imported.
+        if is_import || id.is_some() || self.state.mode(None) == IMPORT {
             fail!(
                 NOT_PERMITTED,
                 "A new version needs an ID in the mode IMPORT, and cannot have one in other modes"

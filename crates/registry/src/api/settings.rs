@@ -107,7 +107,9 @@ impl Call<'_> {
     /// The highest ID, without those of the import in progress.
     fn used_id(&self) -> i32 {
         match self.state.mode(None) {
-            IMPORT => self.state.highest_before_import,
+            IMPORT if self.request.highest_id <= self.state.highest_id => {
+                self.state.highest_before_import
+            }
             _ => self.state.highest_id.max(self.request.highest_id),
         }
     }

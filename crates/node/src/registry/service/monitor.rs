@@ -99,7 +99,7 @@ impl Registry {
         let is_current = self.catch_up().await.is_ok();
         match self.view.read().await.highest_id(self.setup().retired_id) {
             0 if is_current => 0,
-            highest => highest.saturating_add(crate::registry::IDS_SKIPPED),
+            highest => highest + crate::registry::IDS_SKIPPED.min((i32::MAX - highest) / 2),
         }
     }
 
