@@ -277,7 +277,7 @@ fn modules_have_no_cycles() {
 }
 
 /// The folders of `node`. Each may use only those before it.
-const NODE_LAYERS: [&str; 17] = [
+const NODE_LAYERS: [&str; 18] = [
     "base",
     "access",
     "peer",
@@ -287,6 +287,7 @@ const NODE_LAYERS: [&str; 17] = [
     "groups",
     "transactions",
     "queues",
+    "delays",
     "backup",
     "tiering",
     "registry",

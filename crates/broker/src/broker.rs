@@ -20,7 +20,7 @@ use crate::config::BrokerConfig;
 use crate::console::Slot;
 use crate::kafka::ListenerName;
 use crate::waiting::WaitingStart;
-use crate::{canary, certificate, grpc, host, http, kafka, registry, unused_keys};
+use crate::{canary, certificate, grpc, host, http, kafka, registry, rest, unused_keys};
 
 /// How long a write to an HTTP client may stall.
 const HTTP_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,6 +40,7 @@ pub struct RunningBroker {
     http_addr: SocketAddr,
     kafka_addr: Option<SocketAddr>,
     registry_addr: Option<SocketAddr>,
+    rest_addr: Option<SocketAddr>,
     health: grpc::Health,
     components: Mutex<Option<Components>>,
     stopped: Arc<Notify>,
@@ -117,21 +118,28 @@ impl Broker {
         let http_listener =
             http_listener.with_tls(listener_tls(&tls, Purpose::Http, config.tls.http));
         let kafka = kafka::open(&config, &tls, &metrics, &lifecycle, own_host).await?;
-        let registry = config.kafka.registry_listen.0.map(|address| {
-            open(
-                (address, "kafka.registry_listen"),
-                listen.kafka_connections_max,
-                "registry",
+        let open_api = |address: Option<SocketAddr>, key, name| {
+            let opening =
+                address.map(|address| open((address, key), listen.kafka_connections_max, name));
+            OptionFuture::from(opening).map(Option::transpose)
+        };
+        let for_clients = |(listener, address): (Listener, SocketAddr)| {
+            (
+                listener
+                    .with_descriptors_below(descriptors.for_clients())
+                    .with_write_timeout(HTTP_WRITE_TIMEOUT)
+                    .with_tls(listener_tls(&tls, Purpose::Http, config.tls.kafka)),
+                address,
             )
-        });
-        let (registry_listener, registry_addr) =
-            OptionFuture::from(registry).await.transpose()?.unzip();
-        let registry_listener = registry_listener.map(|listener| {
-            listener
-                .with_descriptors_below(descriptors.for_clients())
-                .with_write_timeout(HTTP_WRITE_TIMEOUT)
-                .with_tls(listener_tls(&tls, Purpose::Http, config.tls.kafka))
-        });
+        };
+        let registry = open_api(
+            config.kafka.registry_listen.0,
+            "kafka.registry_listen",
+            "registry",
+        );
+        let (registry_listener, registry_addr) = registry.await?.map(for_clients).unzip();
+        let rest = open_api(config.kafka.rest_listen.0, "kafka.rest_listen", "rest");
+        let (rest_listener, rest_addr) = rest.await?.map(for_clients).unzip();
         // Health probes are served during log recovery.
         let http_slot = Slot::default();
         let http_listener = http_listener
@@ -194,6 +202,11 @@ impl Broker {
                 .zip(registry_addr)
                 .map(|(listener, address)| registry::serve(&node, listener, address)),
         );
+        tasks.extend(
+            rest_listener
+                .zip(rest_addr)
+                .map(|(listener, address)| rest::serve(&node, listener, address)),
+        );
         unused_keys::warn(node.config(), &lifecycle.warnings);
         tasks.extend(tls.map(|tls| {
             lifecycle.spawn("certificates", |task| {
@@ -207,6 +220,7 @@ impl Broker {
             http_addr,
             kafka_addr,
             registry_addr,
+            rest_addr,
             health,
             components: Mutex::new(Some(Components {
                 grpc,
@@ -239,6 +253,11 @@ impl RunningBroker {
     /// The bound address of the schema registry's listener, or `None` if it is disabled.
     pub fn registry_addr(&self) -> Option<SocketAddr> {
         self.registry_addr
+    }
+
+    /// The bound address of the HTTP API's listener, or `None` if it is disabled.
+    pub fn rest_addr(&self) -> Option<SocketAddr> {
+        self.rest_addr
     }
 
     /// The gRPC address advertised to clients, as HOST:PORT.

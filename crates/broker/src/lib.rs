@@ -24,6 +24,7 @@ mod http;
 mod kafka;
 mod login;
 mod registry;
+mod rest;
 mod unused_keys;
 mod waiting;
 

@@ -52,6 +52,7 @@ pub(crate) enum Command {
     Group(group::GroupArgs),
     Queue(queue::QueueArgs),
     Transaction(transaction::TransactionArgs),
+    Delay(crate::delay::DelayArgs),
     Schema(schema::SchemaArgs),
     Registry(schema::registry::RegistryArgs),
     Cluster(cluster::ClusterArgs),

@@ -23,6 +23,7 @@ mod confirm;
 mod connect;
 mod consume;
 mod debug;
+mod delay;
 mod demo;
 mod dev;
 mod drill;
@@ -104,6 +105,7 @@ fn run(command: cli::Command) -> Result<(), Failure> {
         Command::Mirror(args) => runtime::run(Box::pin(mirror::run(args))),
         Command::Partition(args) => runtime::run(Box::pin(partition::run(args))),
         Command::User(args) => runtime::run(Box::pin(user::run(args))),
+        Command::Delay(args) => runtime::run(Box::pin(delay::run(args))),
         Command::Schema(args) => runtime::run(Box::pin(schema::run(args))),
         Command::Registry(args) => runtime::run(Box::pin(schema::registry::run(args))),
         Command::Quota(args) => runtime::run(Box::pin(quota::run(args))),

@@ -439,6 +439,8 @@ fn announce(config: &BrokerConfig, broker: &RunningBroker) {
     let registry = (broker.registry_addr()).map_or_else(String::new, |address| {
         format!("  schema registry {address}\n")
     });
+    let rest =
+        (broker.rest_addr()).map_or_else(String::new, |address| format!("  HTTP API {address}\n"));
     let scheme = match config.tls.http {
         TlsUse::Required => "https",
         _ => "http",
@@ -448,7 +450,7 @@ fn announce(config: &BrokerConfig, broker: &RunningBroker) {
         false => String::new(),
     };
     let text = format!(
-        "timberline {} serves: broker {} of cluster {}\n  gRPC  {} (advertised as {})\n{kafka}{registry}  HTTP  {scheme}://{}/readyz /livez /metrics\n{console}  data  {}\n",
+        "timberline {} serves: broker {} of cluster {}\n  gRPC  {} (advertised as {})\n{kafka}{registry}{rest}  HTTP  {scheme}://{}/readyz /livez /metrics\n{console}  data  {}\n",
         env!("CARGO_PKG_VERSION"),
         config.broker.id,
         broker.cluster_id(),

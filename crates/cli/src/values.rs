@@ -22,6 +22,14 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
         .map_err(|error| format!("expected a time such as 250ms or 30s: {error}"))
 }
 
+/// Like [`parse_duration`], but refuses `10M`, which would mean months.
+pub(crate) fn parse_delay(text: &str) -> Result<Duration, String> {
+    match text.contains('M') {
+        true => Err("M is ambiguous; write m for minutes, or months".to_owned()),
+        false => parse_duration(text),
+    }
+}
+
 /// Parses a compression codec name.
 pub(crate) fn parse_codec(text: &str) -> Result<Codec, String> {
     let names = || Codec::ALL.map(Codec::name).join(", ");

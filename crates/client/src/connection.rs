@@ -16,6 +16,7 @@ use timberline_proto::v1::admin_service_client::AdminServiceClient;
 use timberline_proto::v1::backup_service_client::BackupServiceClient;
 use timberline_proto::v1::consumer_service_client::ConsumerServiceClient;
 use timberline_proto::v1::copy_service_client::CopyServiceClient;
+use timberline_proto::v1::delay_service_client::DelayServiceClient;
 use timberline_proto::v1::group_service_client::GroupServiceClient;
 use timberline_proto::v1::metadata_service_client::MetadataServiceClient;
 use timberline_proto::v1::producer_service_client::ProducerServiceClient;
@@ -198,6 +199,11 @@ impl Connection {
 
     pub(crate) fn access(&self) -> AccessServiceClient<Connection> {
         AccessServiceClient::with_origin(self.clone(), self.origin.clone())
+            .max_decoding_message_size(self.max_message_bytes)
+    }
+
+    pub(crate) fn delays(&self) -> DelayServiceClient<Connection> {
+        DelayServiceClient::with_origin(self.clone(), self.origin.clone())
             .max_decoding_message_size(self.max_message_bytes)
     }
 

@@ -35,6 +35,7 @@ mod admin;
 mod admin_access;
 mod admin_backup;
 mod admin_cluster;
+mod admin_delays;
 mod admin_explain;
 mod admin_groups;
 mod admin_health;
@@ -84,6 +85,9 @@ pub use admin::{Admin, TopicStorage, TrimTarget};
 pub use admin_access::{AccessDecision, Acl, AclOperation, AclResource, Quota, UsageLimits};
 pub use admin_backup::{
     BACKUP_LEVEL, BackupDamage, BackupReport, RestorePoint, RestorePoints, VERIFIED_BACKUP_LEVEL,
+};
+pub use admin_delays::{
+    DELIVER_AT_HEADER, DelayPartition, DelayStatus, DelayTopic, ScheduledRecord,
 };
 pub use admin_explain::{AffectedPartition, GroupExplanation, GroupFinding};
 pub use admin_health::{ClusterHealth, HealthProblem, TaskState, TaskStatus};

@@ -258,6 +258,16 @@ impl Transaction<'_> {
         Ok(())
     }
 
+    /// Like [`Transaction::send`], but the record appears in its topic at `time`, or after the commit
+    /// if that is later.
+    ///
+    /// # Errors
+    /// The same as for [`Producer::send_at`].
+    pub async fn send_at(&self, record: ProducerRecord, time: std::time::SystemTime) -> Result<()> {
+        self.send(self.producer.producer.delayed(record, time).await?)
+            .await
+    }
+
     /// Waits until all records sent so far are acknowledged and visible to read-uncommitted
     /// consumers.
     ///

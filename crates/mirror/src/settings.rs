@@ -97,6 +97,19 @@ pub(crate) fn replace_empty_policy(settings: &mut [Setting]) {
     }
 }
 
+/// Pauses the copy of a delay topic, because the source's deliveries are copied too.
+pub(crate) fn pause_delivery(settings: &mut Vec<Setting>) {
+    const PAUSED: &str = "delivery.paused";
+    if value_of(settings, "delivery.target").is_some_and(|name| !name.is_empty()) {
+        settings.retain(|item| item.key != PAUSED);
+        settings.push(Setting {
+            key: PAUSED.to_owned(),
+            value: true.to_string(),
+            origin: Origin::Topic,
+        });
+    }
+}
+
 /// Each difference between the source and the target, with the topics that it affects.
 #[derive(Default)]
 pub(crate) struct Differences(BTreeMap<String, Vec<Arc<str>>>);
@@ -139,8 +152,12 @@ pub(crate) async fn plan(
         .map(|item| item.not_preserved_note(TIMESTAMP_TYPE_NOTE))
         .collect();
 
-    let bare = NewTopic::new(name, partitions);
     let add = |topic: NewTopic, item: &&Setting| topic.config(&item.key, &item.value);
+    // Without these settings, records would be delivered early or never, so they are not optional.
+    let required = preserved
+        .iter()
+        .filter(|item| item.key.starts_with("delivery."));
+    let bare = required.fold(NewTopic::new(name, partitions), add);
     let topic = preserved.iter().fold(bare.clone(), add);
     match admin.create_topic(topic.clone().validate_only(true)).await {
         Err(error) if error.reason() == Some(Reason::InvalidConfig) => {}

@@ -15,8 +15,8 @@
 //! - `replication`: the local replicas, their shards, leadership and the metadata log.
 //! - `cluster`: discovery, the controller, and moving, repairing and compacting replicas.
 //! - `coordinator`: the replicated state machines that the next three use.
-//! - `groups`, `transactions`, `queues`, `backup`, `tiering`, `registry`, `explain`: one feature
-//!   each, with its state, tasks and metrics.
+//! - `groups`, `transactions`, `queues`, `delays`, `backup`, `tiering`, `registry`, `explain`: one
+//!   feature each, with its state, tasks and metrics.
 //! - `exporter`: the metrics endpoints. `node`: all components of a running broker.
 //! - `session`: the only entry point for clients.
 //! - `server`: startup, shutdown, calls from other brokers, and offline recovery.
@@ -34,6 +34,7 @@ mod backup;
 mod base;
 mod cluster;
 mod coordinator;
+mod delays;
 mod explain;
 mod exporter;
 mod groups;
@@ -69,6 +70,7 @@ pub use node::canary::CanaryTopic;
 pub use node::debug::{LogTail, config as shown_config, log as newest_log};
 pub use node::{DISK_IS_FULL, Node};
 pub use queues::leader::Commit as QueueCommit;
+pub use registry::Encoder as SchemaEncoder;
 pub use replication::ack::{AckSink, BatchAck};
 pub use replication::live::Liveness;
 pub use replication::partition::{Acked, Outcome, Signal};
@@ -78,7 +80,7 @@ pub use server::{Descriptors, RunningNode, Start, listener_tls};
 pub use session::audit::Change as AuditedChange;
 pub use session::{
     Call, Caller, Deferred, EpochEnd, Epochs, Flow, Isolation, LockedRecords, Member, MemberEvent,
-    MetadataRetry, Next, Operation, Overview, PendingScram, Prepared, ProduceMode,
+    MetadataRetry, Next, Operation, OutgoingRecord, Overview, PendingScram, Prepared, ProduceMode,
     ProducerIdentity, QueueFetch, QueueHeartbeat, QueueLimits, QueueWorker, QueuedCommit,
     ReadOptions, Reader, ReplyTo, Resource, Session, TransactionEnd, Via, Watch,
 };

@@ -36,3 +36,5 @@ pub const REGISTRY_LEVEL: u32 = 12;
 /// The feature level that keeps a disabled schema registry's IDs from being assigned again. Only an
 /// explicit command raises a cluster to it.
 pub const RETIRED_SCHEMA_IDS_LEVEL: u32 = 13;
+/// The feature level that enables delayed delivery. Only an explicit command raises a cluster to it.
+pub const DELAYS_LEVEL: u32 = 14;

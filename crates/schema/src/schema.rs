@@ -57,6 +57,15 @@ impl Schema {
         })
     }
 
+    /// The schema's format.
+    pub fn format(&self) -> Format {
+        match &self.parsed {
+            Parsed::Avro(_) => Format::Avro,
+            Parsed::Protobuf(_) => Format::Protobuf,
+            Parsed::Json(_) => Format::Json,
+        }
+    }
+
     /// The schema in a standard layout, without comments.
     pub fn text(&self) -> &str {
         match &self.parsed {

@@ -5,6 +5,7 @@
 //! - [`groups`]: consumer group members, assignments and committed offsets.
 //! - [`transactions`]: open transactions and their outcomes.
 //! - [`queues`]: share groups, their settings and the delivery state of their records.
+//! - [`delays`]: which delayed records are due, and which are delivered.
 //! - [`access`]: users and permissions.
 //! - [`machine`]: the interface for state machines stored in a partition's log.
 //! - [`topic`]: topic names and configuration.
@@ -21,6 +22,7 @@
 )]
 
 pub mod access;
+pub mod delays;
 pub mod groups;
 pub mod machine;
 pub mod metadata;

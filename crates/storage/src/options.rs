@@ -146,6 +146,8 @@ pub struct LogConfig {
     /// Segments are deleted this many ms after their newest record timestamp or last append,
     /// whichever is earlier. `None` means never.
     pub retention_ms: Option<u64>,
+    /// If set, `retention_ms` deletes no segment sooner than this after its last append.
+    pub retention_min_ms: Option<u64>,
     /// Producers idle for this many ms expire when a segment is sealed.
     pub producer_expiry_ms: u64,
     /// Whether this log's entries can free disk space, and may therefore use the reserved space.
@@ -162,6 +164,7 @@ impl Default for LogConfig {
             segment_ms: 7 * 24 * 3_600_000,
             retention_bytes: None,
             superseded_below: 0,
+            retention_min_ms: None,
             retention_ms: Some(7 * 24 * 3_600_000),
             producer_expiry_ms: 24 * 3_600_000,
             makes_space: false,

@@ -9,6 +9,7 @@ import { join } from "node:path";
 import { Browser, until } from "./browser.mjs";
 import { freeBase, timberline, told } from "./cluster.mjs";
 import { queues } from "./queues.mjs";
+import { delays } from "./delays.mjs";
 import { schemas } from "./schemas.mjs";
 import { recordBrowser } from "./records.mjs";
 
@@ -93,6 +94,7 @@ async function test() {
   await pages(page, url);
   await records(page, url);
   await queues(page, (path) => open(page, url, path), { timberline, ok, HOSTILE });
+  await delays(page, (path) => open(page, url, path), { timberline, ok, HOSTILE });
   await schemas(page, (path) => open(page, url, path), { timberline, ok, HOSTILE });
   await narrow(page, url);
   await readOnly(page);

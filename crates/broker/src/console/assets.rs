@@ -43,6 +43,7 @@ const FILES: &[(&str, &str, &str)] = files! {
     "access.js": SCRIPT,
     "actions.js": SCRIPT,
     "backup.js": SCRIPT,
+    "delays.js": SCRIPT,
     "dialog.js": SCRIPT,
     "fields.js": SCRIPT,
     "jobs.js": SCRIPT,

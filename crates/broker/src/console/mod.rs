@@ -19,6 +19,7 @@ mod actions;
 mod assets;
 mod backup;
 mod brokers;
+mod delays;
 mod groups;
 mod health;
 mod history;
@@ -52,9 +53,10 @@ use tokio::sync::Semaphore;
 
 use timberline_node::{Caller, Lifecycle, Node, Overview, Resource, Session};
 
+pub(crate) use delays::delays_json;
 use history::History;
-pub(crate) use request::check_host;
-use request::{Query, WritePermit};
+use request::WritePermit;
+pub(crate) use request::{Query, check_host, number, segments};
 use response::{encoded, error_response, json};
 pub(crate) use response::{refusal, wants_page};
 use timeline::Timeline;

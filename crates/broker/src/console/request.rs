@@ -19,7 +19,7 @@ const WRITE_VALUE: &str = "write";
 ///
 /// # Errors
 /// `INVALID_ARGUMENT`.
-pub(super) fn segments(path: &str) -> Result<Vec<String>, ApiError> {
+pub(crate) fn segments(path: &str) -> Result<Vec<String>, ApiError> {
     let parts: Vec<&str> = path.split('/').collect();
     if parts.len() > PARTS_MAX {
         return Err(ApiError::invalid("path", "the path has too many segments"));
@@ -61,7 +61,7 @@ fn truncated(text: &str) -> String {
 ///
 /// # Errors
 /// `INVALID_ARGUMENT`, which names the field.
-pub(super) fn number<T: FromStr>(field: &str, text: &str) -> Result<T, ApiError> {
+pub(crate) fn number<T: FromStr>(field: &str, text: &str) -> Result<T, ApiError> {
     text.parse().map_err(|_| {
         let excerpt = truncated(text);
         ApiError::invalid(
@@ -73,13 +73,13 @@ pub(super) fn number<T: FromStr>(field: &str, text: &str) -> Result<T, ApiError>
 
 /// The parameters of a query string.
 #[derive(Debug)]
-pub(super) struct Query(Vec<(String, String)>);
+pub(crate) struct Query(Vec<(String, String)>);
 
 impl Query {
     /// # Errors
     /// `INVALID_ARGUMENT` for invalid percent-encoding, a duplicate parameter or too many
     /// parameters.
-    pub(super) fn parse(text: &str) -> Result<Query, ApiError> {
+    pub(crate) fn parse(text: &str) -> Result<Query, ApiError> {
         let mut all: Vec<(String, String)> = Vec::new();
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -98,7 +98,7 @@ impl Query {
 
     /// # Errors
     /// `INVALID_ARGUMENT` for a parameter that is not in `known`.
-    pub(super) fn allow_only(&self, known: &[&str]) -> Result<(), ApiError> {
+    pub(crate) fn allow_only(&self, known: &[&str]) -> Result<(), ApiError> {
         let mut unknown = self
             .0
             .iter()
@@ -121,14 +121,14 @@ impl Query {
         }
     }
 
-    pub(super) fn text(&self, name: &str) -> Option<&str> {
+    pub(crate) fn text(&self, name: &str) -> Option<&str> {
         let mut found = self.0.iter().filter(|(known, _)| known == name);
         found.next().map(|(_, value)| value.as_str())
     }
 
     /// # Errors
     /// `INVALID_ARGUMENT`.
-    pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, ApiError> {
+    pub(crate) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, ApiError> {
         self.text(name).map(|text| number(name, text)).transpose()
     }
 
@@ -136,7 +136,7 @@ impl Query {
     ///
     /// # Errors
     /// `INVALID_ARGUMENT`.
-    pub(super) fn bounded(
+    pub(crate) fn bounded(
         &self,
         name: &str,
         default: i32,
@@ -153,7 +153,7 @@ impl Query {
 
     /// # Errors
     /// `INVALID_ARGUMENT`.
-    pub(super) fn flag(&self, name: &str) -> Result<bool, ApiError> {
+    pub(crate) fn flag(&self, name: &str) -> Result<bool, ApiError> {
         match self.text(name) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),

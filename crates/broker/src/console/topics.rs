@@ -182,6 +182,7 @@ pub(super) struct TopicPage {
     bytes: Option<u64>,
     /// `None` if that is unknown.
     queues: Option<Vec<String>>,
+    delays: Option<serde_json::Value>,
     /// Why groups may be missing.
     group_errors: Vec<String>,
     /// What the visitor's ACLs permit.
@@ -314,9 +315,10 @@ pub(super) async fn details(
         .iter()
         .flat_map(|(_, entry)| entry.replicas.iter().map(|(broker, ..)| *broker))
         .collect();
-    let (reported, queues) = tokio::join!(
+    let (reported, queues, delays) = tokio::join!(
         replica_reports(cluster, &topic, &hosts, &live, from),
-        queues_of(cluster, name)
+        queues_of(cluster, name),
+        super::delays::of_topic(cluster, name)
     );
     let may = |operation| cluster.may(operation, Resource::Topic(name));
     let config = match may(Operation::DescribeConfigs) {
@@ -349,6 +351,7 @@ pub(super) async fn details(
     let mut groups: Vec<SlowestGroup> = groups.collect();
     groups.sort_by_key(|entry| std::cmp::Reverse((entry.lag_ms, entry.lag)));
     Ok(TopicPage {
+        delays,
         group_errors,
         me: cluster.me(),
         write: cluster.config().console.write && !is_internal(name) && may(Operation::Write),

@@ -30,6 +30,7 @@ use timberline_proto::v1::admin_service_server::AdminService;
 use timberline_proto::v1::backup_service_server::BackupService;
 use timberline_proto::v1::consumer_service_server::ConsumerService;
 use timberline_proto::v1::copy_service_server::CopyService;
+use timberline_proto::v1::delay_service_server::DelayService;
 use timberline_proto::v1::group_service_server::GroupService;
 use timberline_proto::v1::metadata_service_server::MetadataService;
 use timberline_proto::v1::producer_service_server::ProducerService;
@@ -272,6 +273,13 @@ service! {
     skip_lost_records(SkipLostRecordsRequest) -> SkipLostRecordsResponse;
     verify_store(VerifyStoreRequest) -> VerifyStoreResponse;
     adopt_store(AdoptStoreRequest) -> AdoptStoreResponse;
+}
+
+service! {
+    DelayService:
+    enable_delays(EnableDelaysRequest) -> DelayTopic;
+    find_delay_topic(FindDelayTopicRequest) -> DelayTopic;
+    describe_delays(DescribeDelaysRequest) -> DescribeDelaysResponse;
 }
 
 service! {

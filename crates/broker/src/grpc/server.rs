@@ -8,6 +8,7 @@ use timberline_proto::v1::admin_service_server::AdminServiceServer;
 use timberline_proto::v1::backup_service_server::BackupServiceServer;
 use timberline_proto::v1::consumer_service_server::ConsumerServiceServer;
 use timberline_proto::v1::copy_service_server::CopyServiceServer;
+use timberline_proto::v1::delay_service_server::DelayServiceServer;
 use timberline_proto::v1::group_service_server::GroupServiceServer;
 use timberline_proto::v1::metadata_service_server::MetadataServiceServer;
 use timberline_proto::v1::producer_service_server::ProducerServiceServer;
@@ -74,6 +75,7 @@ pub(crate) fn serve(
         .add_service(
             RegistryServiceServer::new(services.clone()).max_decoding_message_size(receive),
         )
+        .add_service(DelayServiceServer::new(services.clone()).max_decoding_message_size(receive))
         .add_service(TierServiceServer::new(services.clone()).max_decoding_message_size(receive))
         .add_service(AccessServiceServer::new(services.clone()).max_decoding_message_size(receive))
         .add_service(AdminServiceServer::new(services).max_decoding_message_size(receive))

@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
 
 /// The features of each level. Levels below that of compaction are enabled on first use.
-const LEVELS: [(u32, &str); 12] = [
+const LEVELS: [(u32, &str); 13] = [
     (
         2,
         "users, ACLs, quotas; classic groups survive coordinator failover",
@@ -46,8 +46,9 @@ const LEVELS: [(u32, &str); 12] = [
     (REGISTRY_LEVEL, "the schema registry and schema validation"),
     (
         13,
-        "the IDs of a disabled schema registry are never assigned again",
+        "`registry disable` and `registry demote` retire the assigned schema IDs",
     ),
+    (14, "delayed delivery"),
 ];
 const NEWEST: u32 = LEVELS[LEVELS.len() - 1].0;
 /// Maximum number of concurrent topic configuration requests.

@@ -220,7 +220,7 @@ async fn announce(dir: &Path, started: Started, detach: bool) -> Result<(), Fail
         begun.elapsed().as_millis(),
         dir.display(),
         state.bootstrap(),
-        state.kafka_line() + &state.registry_line(),
+        state.kafka_line() + &state.api_lines(),
         state.console_line(),
         state.bootstrap(),
         state.login_lines(),
@@ -262,7 +262,7 @@ fn planned(
 ) -> Result<LocalCluster, Failure> {
     let mut state = existing_or_new(dir, existing, args)?;
     state.set.clone_from(&args.set);
-    state.choose_registry_ports();
+    state.choose_api_ports();
     if args.tier {
         let tier = dir.join("tier");
         std::fs::create_dir_all(&tier)
@@ -423,7 +423,7 @@ async fn restart(dir: &Path, id: i32) -> Result<(), Failure> {
         stop(process)?;
         wait_or_kill(process).await?;
     }
-    state.choose_registry_ports();
+    state.choose_api_ports();
     let spec = state.specs().into_iter().find(|spec| spec.id == id);
     let Some(spec) = spec else {
         return Err(Failure::usage(format!("there is no broker {id}")));

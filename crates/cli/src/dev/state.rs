@@ -22,8 +22,10 @@ const FILE: &str = "cluster.json";
 /// Lock file that serializes changes to the state.
 const LOCK: &str = "cluster.lock";
 const REGISTRY_KEY: &str = "kafka.registry_listen";
-/// The distance of the registry's port from the gRPC port.
+const REST_KEY: &str = "kafka.rest_listen";
+/// The distances of those listeners' ports from the gRPC port.
 const REGISTRY_PORT_OFFSET: u16 = 4;
+const REST_PORT_OFFSET: u16 = 5;
 /// Format version of the state file.
 const VERSION: u32 = 1;
 
@@ -52,6 +54,9 @@ pub(super) struct DevBroker {
     /// The schema registry's listener.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) registry: Option<SocketAddr>,
+    /// The HTTP API's listener.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) rest: Option<SocketAddr>,
     pub(super) data_dir: PathBuf,
     pub(super) log: PathBuf,
     /// The broker's most recent process, or `None` after the cluster was shut down.
@@ -78,6 +83,7 @@ impl LocalCluster {
             rack: spec.rack.clone(),
             addresses: spec.addresses,
             registry: None,
+            rest: None,
             data_dir: spec.data_dir.clone(),
             log: spec.log.clone(),
             process: None,
@@ -119,6 +125,11 @@ impl LocalCluster {
             log: broker.log.clone(),
             flags: (broker.registry.iter())
                 .map(|address| format!("--set={REGISTRY_KEY}={address}"))
+                .chain(
+                    broker
+                        .rest
+                        .map(|address| format!("--set={REST_KEY}={address}")),
+                )
                 .chain(flags.iter().cloned())
                 .collect(),
             certificates: self.certificates.clone(),
@@ -163,25 +174,23 @@ impl LocalCluster {
         addresses.map_or_else(String::new, |all| format!("Kafka      {}\n", all.join(",")))
     }
 
-    /// Gives each stopped broker a registry listener, unless its port is taken or the user set one.
-    pub(super) fn choose_registry_ports(&mut self) {
-        let is_wanted = cfg!(feature = "registry")
-            && !self
-                .set
-                .iter()
-                .any(|setting| setting.starts_with(REGISTRY_KEY));
+    /// Gives each stopped broker the listeners of the registry and the HTTP API, unless a port is
+    /// taken or the user set one.
+    pub(super) fn choose_api_ports(&mut self) {
         for broker in self
             .brokers
             .iter_mut()
             .filter(|broker| broker.alive().is_none())
         {
             let grpc = broker.addresses.grpc;
-            let address = grpc
-                .port()
-                .checked_add(REGISTRY_PORT_OFFSET)
-                .map(|port| SocketAddr::new(grpc.ip(), port));
+            let choose = |key, offset| {
+                let address = SocketAddr::new(grpc.ip(), grpc.port().checked_add(offset)?);
+                let is_set = self.set.iter().any(|setting| setting.starts_with(key));
+                (!is_set && std::net::TcpListener::bind(address).is_ok()).then_some(address)
+            };
             broker.registry =
-                address.filter(|address| is_wanted && std::net::TcpListener::bind(address).is_ok());
+                choose(REGISTRY_KEY, REGISTRY_PORT_OFFSET).filter(|_| cfg!(feature = "registry"));
+            broker.rest = choose(REST_KEY, REST_PORT_OFFSET);
         }
     }
 
@@ -193,18 +202,22 @@ impl LocalCluster {
         }
     }
 
-    /// Returns the output line with the URLs of the schema registry.
-    pub(super) fn registry_line(&self) -> String {
-        let urls = Vec::from_iter(
-            self.brokers
-                .iter()
-                .filter_map(|broker| Some(format!("{}://{}", self.scheme(), broker.registry?))),
-        );
-        if urls.is_empty() {
-            String::new()
-        } else {
-            format!("registry   {}\n", urls.join(","))
-        }
+    /// Returns the output lines with the URLs of the schema registry and the HTTP API.
+    pub(super) fn api_lines(&self) -> String {
+        let line = |label: &str, address: fn(&DevBroker) -> Option<SocketAddr>| {
+            let urls = Vec::from_iter(
+                self.brokers
+                    .iter()
+                    .filter_map(address)
+                    .map(|address| format!("{}://{address}", self.scheme())),
+            );
+            if urls.is_empty() {
+                String::new()
+            } else {
+                format!("{label}   {}\n", urls.join(","))
+            }
+        };
+        line("registry", |broker| broker.registry) + &line("HTTP API", |broker| broker.rest)
     }
 
     /// Returns the output line with the address of the first broker's console.

@@ -127,6 +127,7 @@ pub(super) fn value(state: &LocalCluster) -> Value {
             "kafka": broker.addresses.kafka.map(|kafka| kafka.to_string()),
             "data_dir": broker.data_dir.display().to_string(),
             "registry": broker.registry,
+            "rest": broker.rest,
         })
     };
     json!({
@@ -205,6 +206,7 @@ mod tests {
         let second = &value["brokers"][1];
         let expected = [
             "id", "rack", "pid", "state", "grpc", "peer", "http", "kafka", "data_dir", "registry",
+            "rest",
         ];
         assert_eq!(keys(second), expected);
         assert_eq!(second["id"], 2);

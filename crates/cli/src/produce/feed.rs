@@ -317,7 +317,7 @@ impl Feeder<'_> {
                 return Ok(());
             }
             number += 1;
-            let record = template.record(None, piece);
+            let record = self.args.delivery.apply(template.record(None, piece));
             self.feeding.send(&mut self.sink, record, number, number)?;
         }
         Ok(())
@@ -467,6 +467,7 @@ impl Feeder<'_> {
                 "the topic is compacted (cleanup.policy), so each record needs a key",
             ));
         }
+        let record = self.args.delivery.apply(record);
         let sent = self.feeding.send(&mut self.sink, record, number, done);
         sent.map_err(|error| {
             let failure = Failure::from(error).while_doing(&format!("line {number}"));

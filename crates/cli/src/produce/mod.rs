@@ -4,6 +4,7 @@
 //! records is printed to standard output.
 
 mod copies;
+mod delay;
 mod feed;
 mod input;
 mod records;
@@ -140,6 +141,9 @@ pub(crate) struct ProduceArgs {
     transaction_timeout: Duration,
 
     #[command(flatten)]
+    delivery: delay::DeliveryArgs,
+
+    #[command(flatten)]
     encoding: EncodingArgs,
 
     /// Output format; `table` prints only the record count.
@@ -159,7 +163,7 @@ enum InputFormat {
     Json,
 }
 
-pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: ProduceArgs) -> Result<(), Failure> {
     if args.chunk == 0 {
         return Err(Failure::usage("--chunk must be at least 1 byte"));
     }
@@ -179,6 +183,10 @@ pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
             .await?;
         encoder = Some(Encoder::fetch(api, &args.encoding, &args.topic).await?);
     }
+    let (topic, format) = (args.topic.clone(), args.output);
+    if args.delivery.time_ms().is_some() {
+        args.topic = client.admin().find_delay_topic(&topic).await?.name;
+    }
     let options = ProducerOptions::default()
         .codec(args.compression)
         .linger(args.linger)
@@ -188,7 +196,7 @@ pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
     let tally = sink.tally();
     let progress = progress(&args, total, Arc::clone(&tally));
     let begun = Instant::now();
-    let (topic, format) = (args.topic.clone(), args.output);
+
     let watch = watch(&client, &args, producer.clone(), tally);
     let feeding = Arc::new(FeedState::new(&sink));
     let mut signals = Signals::listen()?;
@@ -196,7 +204,7 @@ pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
     let in_transactions = args.transactional_id.is_some();
     let fed = {
         let feeding = Arc::clone(&feeding);
-        let copies = CopyPartitioner::new(client, &args.topic, partitions, args.keep_partitions);
+        let copies = CopyPartitioner::new(client, &topic, partitions, args.keep_partitions);
         tokio::task::spawn_blocking(move || {
             let feeder = Feeder {
                 args: &args,

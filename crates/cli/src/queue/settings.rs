@@ -125,6 +125,9 @@ pub(super) struct CreateArgs {
     /// Where to start in an existing topic: beginning, end, OFFSET or TIME.
     #[arg(long, default_value = "beginning", value_parser = parse_from, allow_hyphen_values = true)]
     from: From,
+    /// Let the topics receive delayed jobs, as `timberline delay enable` does.
+    #[arg(long)]
+    delays: bool,
     #[command(flatten)]
     settings: SettingArgs,
     #[command(flatten)]
@@ -367,6 +370,9 @@ pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
     }
     if !targets.is_empty() {
         start(&admin, queue, &targets).await?;
+    }
+    for topic in args.topics.iter().filter(|_| args.delays) {
+        admin.enable_delays(topic, None).await?;
     }
     let entries = admin.describe_queue_config(queue).await?;
     warn_of_failures(&admin, queue, &entries).await;

@@ -329,7 +329,13 @@ fn the_walkthroughs_run_one_after_another() {
     // The pages must not use the current profile. This suite needs no curl.
     let mut script =
         "timberline profile create other --bootstrap 127.0.0.1:1\ncurl() { :; }\n".to_owned();
-    for name in ["security", "tiered-storage", "backup", "schema-registry"] {
+    for name in [
+        "security",
+        "tiered-storage",
+        "backup",
+        "schema-registry",
+        "delays",
+    ] {
         let page = std::fs::read_to_string(docs.join(format!("{name}.md"))).unwrap();
         let blocks = page.split("\n## ").nth(1).unwrap().split("```sh\n").skip(1);
         script.extend(blocks.map(|block| block.split("```").next().unwrap()));
@@ -370,6 +376,7 @@ fn the_walkthroughs_run_one_after_another() {
         "hello\n",
         "100000\n3 brokers are down",
         "1\n2\n3\n",
+        "later\n",
         r#"{"id":1}"#,
     ] {
         assert!(ran.out.contains(output), "{output}: {ran:?}");

@@ -47,6 +47,7 @@ impl Embedded {
         config.listen.kafka = Maybe(Some(any_port));
         config.listen.kafka_external = Maybe(Some(any_port));
         config.kafka.registry_listen = Maybe(Some(any_port));
+        config.kafka.rest_listen = Maybe(Some(any_port));
         let named = format!("THIRD://{}", BrokerAddresses::free().unwrap().grpc);
         config.kafka.listeners = timberline_broker::config::Setting::from_text(&named).unwrap();
         config.listen.peer = BrokerAddresses::free().unwrap().grpc;

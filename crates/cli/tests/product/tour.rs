@@ -114,7 +114,7 @@ impl Tour {
     /// Substitutes this run's ports and directory into the tour's text.
     fn substitute(&self, page: &str) -> String {
         let mut page = page.replace("/home/you", self.home.to_str().unwrap());
-        for at in (0..3).flat_map(|broker| [0, 1, 2, 4].map(|port| 10 * broker + port)) {
+        for at in (0..3).flat_map(|broker| [0, 1, 2, 4, 5].map(|port| 10 * broker + port)) {
             let (documented, real) = (7071 + at, self.base + at);
             page = page.replace(
                 &format!("127.0.0.1:{documented}"),

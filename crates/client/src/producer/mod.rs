@@ -11,6 +11,7 @@
 
 mod accumulator;
 pub(crate) mod core;
+mod delayed;
 mod delivery;
 mod driver;
 mod observer;
@@ -47,6 +48,7 @@ pub struct Producer {
 /// Starts closing the producer when its last clone is dropped.
 struct Handle {
     shared: Arc<Shared>,
+    delay_topics: delayed::DelayTopics,
 }
 
 impl Drop for Handle {
@@ -77,7 +79,10 @@ impl Producer {
         let shared = Arc::new(Shared::new(client, options, commands));
         tokio::spawn(driver::Driver::new(shared.clone(), received).run());
         Producer {
-            handle: Arc::new(Handle { shared }),
+            handle: Arc::new(Handle {
+                shared,
+                delay_topics: Default::default(),
+            }),
         }
     }
 

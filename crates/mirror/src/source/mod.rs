@@ -17,7 +17,7 @@ use timberline_kafka::messages::{
 use timberline_record::Record;
 
 use crate::Error;
-use crate::settings::{Origin, Setting, replace_empty_policy};
+use crate::settings::{Origin, Setting, pause_delivery, replace_empty_policy};
 
 pub use connection::Connection;
 pub use login::{Access, Login};
@@ -367,6 +367,7 @@ impl Source {
     pub(crate) async fn settings(&mut self, topic: &str) -> Result<Vec<Setting>, Error> {
         let mut settings = self.configuration(TOPIC, topic).await?;
         replace_empty_policy(&mut settings);
+        pause_delivery(&mut settings);
         Ok(settings)
     }
 

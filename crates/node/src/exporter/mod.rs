@@ -21,6 +21,7 @@ use timberline_tls::BrokerTls;
 
 use crate::backup::Backup;
 use crate::base::config::BrokerConfig;
+use crate::delays::Delays;
 use crate::groups::GroupCoordinators;
 use crate::groups::lag::GroupLagMonitor;
 use crate::queues::Queues;
@@ -50,6 +51,7 @@ pub(crate) struct Exporter {
     coordinators: Arc<GroupCoordinators>,
     transactions: Arc<Transactions>,
     queues: Arc<Queues>,
+    delays: Arc<Delays>,
     backup: Arc<Backup>,
     registry: Arc<Registry>,
     /// Consumer group metrics.
@@ -95,7 +97,7 @@ impl Exporter {
         tls: Option<Arc<BrokerTls>>,
         coordinators: &Arc<GroupCoordinators>,
         transactions: &Arc<Transactions>,
-        queues: &Arc<Queues>,
+        (queues, delays): (&Arc<Queues>, &Arc<Delays>),
         backup: &Arc<Backup>,
         registry: &Arc<Registry>,
     ) -> Arc<Exporter> {
@@ -108,6 +110,7 @@ impl Exporter {
             coordinators: Arc::clone(coordinators),
             transactions: Arc::clone(transactions),
             queues: Arc::clone(queues),
+            delays: Arc::clone(delays),
             backup: Arc::clone(backup),
             registry: Arc::clone(registry),
             group_lag: GroupLagMonitor::new(config, coordinators),

@@ -49,6 +49,7 @@ fn page(exporter: &Exporter, names_groups: bool) -> String {
     disk(&exporter.replicas, &exporter.budget, &mut text);
     crate::backup::metrics::write(&exporter.backup, &mut text);
     exporter.registry.write_metrics(&mut text);
+    exporter.delays.write_metrics(&mut text);
     super::health::write(&exporter.coordinators.host.controller.lifecycle, &mut text);
     certificate(exporter.tls.as_deref(), &mut text);
     cluster(&exporter.replicas, &mut text);

@@ -22,6 +22,7 @@ use crate::base::lifecycle::{Lifecycle, UNREACHED};
 use crate::base::metrics::Metrics;
 use crate::cluster::controller::Controller;
 use crate::coordinator::Host;
+use crate::delays::Delays;
 use crate::exporter::{Exporter, MetricsPage};
 use crate::groups::GroupCoordinators;
 use crate::queues::Queues;
@@ -69,6 +70,7 @@ pub struct Node {
     pub(crate) groups: Arc<GroupCoordinators>,
     pub(crate) transactions: Arc<Transactions>,
     pub(crate) queues: Arc<Queues>,
+    pub(crate) delays: Arc<Delays>,
     pub(crate) backup: Arc<Backup>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) exporter: Arc<Exporter>,

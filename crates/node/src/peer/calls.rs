@@ -104,7 +104,9 @@ peer_calls! {
     ACTIVATE_QUEUE ActivateQueue "internal.ActivateSharePartition": pb::ActivateSharePartition => ();
     /// Makes the receiver deliver nothing to a queue's worker.
     RESERVE_WORKER ReserveWorker "internal.ReserveWorker": pb::ReserveWorker => pb::WorkerReservation;
-    /// Appends a batch to a dead-letter topic.
+    /// Describes the partitions of a delay topic that the receiver leads.
+    DELAY_STATUS DelayStatus "internal.DelayStatus": pb::DelayStatusRequest => v1::DescribeDelaysResponse;
+    /// Appends a batch to a dead-letter topic or a delivery target.
     APPEND_DEAD_LETTERS AppendDeadLetters "internal.AppendDeadLetters": pb::AppendDeadLetters => ();
     /// Creates the default topic of the schema registry.
     #[cfg_attr(not(feature = "registry"), expect(dead_code))]

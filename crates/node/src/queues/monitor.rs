@@ -100,7 +100,10 @@ pub(crate) async fn add_lag(replicas: &LocalReplicas, queues: &mut [DescribeQueu
             if partition.totals.is_none() {
                 partition.start_offset = position.log_start;
             }
-            let unfinished = position.end - partition.start_offset - partition.finished_ahead;
+            let unfinished = position.end
+                - position.withheld
+                - partition.start_offset
+                - partition.finished_ahead;
             let retained = position.end - position.log_start;
             // Transaction markers are finished only when a worker reaches them.
             let in_log = retained.min(position.unread);

@@ -83,11 +83,31 @@ impl Registry {
         None
     }
 
+    pub(crate) async fn encoder(&self, _: i32, _: Acls) -> Result<Encoder, ApiError> {
+        absent()
+    }
+
     pub(crate) fn write_metrics(&self, _: &mut Text) {}
 }
 
 impl Decoder {
     pub(crate) fn decode(&self, _: &Record) -> [Option<pb::ConsoleDecoded>; 2] {
+        match *self {}
+    }
+}
+
+/// No schema exists in this build.
+pub enum Encoder {}
+
+impl Encoder {
+    /// Cannot be called.
+    pub fn has_type(&self, _: &str) -> bool {
+        match *self {}
+    }
+
+    /// # Errors
+    /// None, because it cannot be called.
+    pub fn encode(&self, _: &[u8]) -> Result<Vec<u8>, String> {
         match *self {}
     }
 }

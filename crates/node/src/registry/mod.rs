@@ -16,7 +16,11 @@ use timberline_proto::error::ApiError;
 use timberline_state::access::AclOperation;
 
 #[cfg(not(feature = "registry"))]
+pub use absent::Encoder;
+#[cfg(not(feature = "registry"))]
 pub(crate) use absent::{Decoder, Registry, is_change};
+#[cfg(feature = "registry")]
+pub use service::Encoder;
 #[cfg(feature = "registry")]
 pub(crate) use service::{Decoder, Registry, is_change};
 

@@ -61,6 +61,9 @@ pub struct Position {
     pub size_bytes: Option<u64>,
     /// Whether tiered storage failed to provide the record. The age is then at most a lower bound.
     pub is_unreadable: bool,
+    /// The offsets before the end that the topic's delay withholds, if an age was requested. They are
+    /// not unread, and a record's age counts from its release.
+    pub withheld: i64,
 }
 
 impl Position {
@@ -161,10 +164,13 @@ async fn fetch_from_leader(
                 .min(result.end_offset);
             Ok(Position {
                 next_record: result.next_record.unwrap_or(from),
-                unread: result.unread.unwrap_or(result.end_offset - from),
+                unread: result
+                    .unread
+                    .unwrap_or((result.end_offset - result.withheld - from).max(0)),
                 open_transaction: result.open_transaction,
                 size_bytes: result.size_bytes,
                 is_unreadable: result.is_unreadable,
+                withheld: result.withheld,
                 log_start: result.log_start_offset,
                 end: result.end_offset,
                 age_ms: result.age_ms,
@@ -264,14 +270,21 @@ fn look_up(
         Ok::<_, ApiError>(appended.map(|at| (replicas.clock.now_ms() - at).max(0)))
     };
     let (mut unread, mut age_ms, mut open_transaction) = (None, None, None);
-    let mut is_unreadable = false;
+    let (mut is_unreadable, mut withheld) = (false, 0);
     if let Some(offset) = item.age_of {
+        let released = partition
+            .released(&topic)
+            .ok_or_else(api_errors::end_unknown)?
+            .max(ends.log_start)
+            .min(ends.high_watermark);
+        withheld = ends.high_watermark - released;
         // If the log cannot be read, the requester counts offsets instead.
-        let offsets = offset.max(ends.log_start)..ends.high_watermark;
+        let offsets = offset.max(ends.log_start)..released;
         unread = partition::unread(&history, offsets, item.counts_aborted).ok();
-        age_ms = age_of(unread.map_or(offset, |unread| unread.first))?;
+        age_ms = age_of(unread.map_or(offset, |unread| unread.first))?
+            .map(|ms| (ms - topic.config.load().delivery.delay_ms).max(0));
         is_unreadable = has_failed.get();
-        if ends.stable < ends.high_watermark {
+        if ends.stable < released {
             let producers = log.producers().into_iter();
             let oldest = producers
                 .filter_map(|producer| Some((producer.open_since?, producer.id)))
@@ -296,6 +309,7 @@ fn look_up(
         open_transaction,
         size_bytes: Some(whole_size(log)),
         offset_at_time: item.timestamp_ms.map(|_| ends.high_watermark),
+        withheld,
         is_unreadable,
         error: None,
     };

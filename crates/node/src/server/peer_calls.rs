@@ -154,6 +154,7 @@ impl PeerCalls {
             Inbound::AppendDeadLetters(request, encode) => {
                 leader::append(&node.host, request).await.map(encode)
             }
+            Inbound::DelayStatus(request, encode) => Ok(encode(node.delays.local_status(&request))),
             Inbound::CreateRegistry((), encode) => {
                 registry::topic::create(&node.controller, DEFAULT_TOPIC)
                     .await

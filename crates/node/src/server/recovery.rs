@@ -35,6 +35,7 @@ use crate::cluster::controller::Controller;
 use crate::cluster::identity::{DirectoryHistory, Identity, OwnCluster};
 use crate::cluster::rollback::BootCheck;
 use crate::coordinator::Host;
+use crate::delays::Delays;
 use crate::exporter::Exporter;
 use crate::groups::GroupCoordinators;
 use crate::node::{FORWARDED_POLLS_MAX, Node};
@@ -434,6 +435,7 @@ impl BaseComponents {
         let transactions = Transactions::new(&host, &config, &coordinators);
         let access = Arc::new(AccessControl::new(&config, lifecycle)?);
         let queues = Queues::new(&config, &host, &access);
+        let delays = Delays::new(&host);
         let registry = Registry::new(&host, &config);
         let node = Arc::new(Node {
             access,
@@ -457,10 +459,11 @@ impl BaseComponents {
                 self.tls.clone(),
                 &coordinators,
                 &transactions,
-                &queues,
+                (&queues, &delays),
                 &backup,
                 &registry,
             ),
+            delays,
             registry,
             config,
             metadata,

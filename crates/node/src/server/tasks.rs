@@ -58,6 +58,7 @@ pub(super) fn start(node: &Arc<Node>, identity: &Arc<Identity>) -> Vec<JoinHandl
             transactions::hanging::run(node.transactions.clone(), task)
         }),
         lifecycle.spawn("queues", |task| node.queues.clone().run(task)),
+        lifecycle.spawn("delays", |task| node.delays.clone().run(task)),
         lifecycle.spawn("registry", |task| node.registry.clone().run(task)),
         lifecycle.spawn("queue-monitor", |task| {
             node.queues.clone().run_monitor(task)

@@ -13,7 +13,7 @@
 //! - `confirm`: confirms metadata before reporting that something does not exist.
 //! - `forward`: calls served by another broker. `lookup`: in-memory lookups.
 //! - `transactions`: transactional writes. `queue_worker`, `locked_records`: the workers of queues.
-//! - `calls`: the unary calls.
+//! - `calls`: the unary calls. `outgoing`: writes for callers without a producer.
 //!
 //! **Invariants.** Protocol handlers reach logs, groups and metadata only through
 //! [`Session::allow`]. The HTTP listener serves a [`Node`]'s metrics, replicas and configuration
@@ -32,6 +32,7 @@ mod locked_records;
 mod login;
 mod lookup;
 mod member;
+mod outgoing;
 mod overview;
 mod produce;
 mod queue_worker;
@@ -64,6 +65,7 @@ pub use locked_records::LockedRecords;
 pub use login::PendingScram;
 pub use lookup::EpochEnd;
 pub use member::{Member, MemberEvent};
+pub use outgoing::OutgoingRecord;
 pub use overview::Overview;
 pub use produce::{ProduceMode, ReplyTo};
 pub use queue_worker::{QueueFetch, QueueLimits, QueueWorker};

@@ -8,6 +8,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_record::{Batch, Limits, TimestampType};
 use timberline_replica::WriteOptions;
 use timberline_state::topic::config::TopicConfig;
+use timberline_storage::SequenceCheck;
 use tokio::sync::oneshot;
 
 use super::{Deferred, Operation, Session};
@@ -98,7 +99,15 @@ impl Session {
         };
         let config = topic.config.load();
         let batch = check_batch(node, &config, batch, mode)?;
-        if !config.schemas.validates() {
+        let target = match config.delivery.target {
+            Some(_) => self.admit_delayed(&topic, &partition, &batch)?,
+            None => None,
+        };
+        if !target
+            .as_ref()
+            .map_or(config.schemas, |target| target.config.load().schemas)
+            .validates()
+        {
             return submit(node, arrived, &topic, &partition, (batch, mode), reply_to)
                 .map(|()| None);
         }
@@ -109,7 +118,7 @@ impl Session {
         };
         Ok(Some(Box::pin(async move {
             node.registry
-                .validate_batch(&topic, &partition, &batch)
+                .validate_batch(target.as_ref().unwrap_or(&topic), &partition, &batch)
                 .await?;
             let reply_to = match destination {
                 Either::Left((ref sink, number)) => ReplyTo::Stream(sink, number),
@@ -117,6 +126,32 @@ impl Session {
             };
             submit(&node, arrived, &topic, &partition, (batch, mode), reply_to)
         })))
+    }
+
+    /// Checks a batch for a delay topic. Returns the target, whose schema validation applies.
+    fn admit_delayed(
+        &self,
+        topic: &TopicHandle,
+        partition: &Partition,
+        batch: &Batch,
+    ) -> Result<Option<Arc<TopicHandle>>, ApiError> {
+        // A batch that was accepted once is acknowledged again.
+        if let SequenceCheck::Duplicate { .. } = partition.log.check_producer(batch.header()) {
+            return Ok(None);
+        }
+        let Some(target) = self.target_of(topic)? else {
+            return Ok(None);
+        };
+        let invalid = |error| api_errors::from_record(&error);
+        for (index, record) in (0..).zip(batch.records(&Limits::stored()).map_err(invalid)?) {
+            self.node
+                .delays
+                .check_record(topic, &target, (index, &record.map_err(invalid)?))?;
+        }
+        self.node
+            .delays
+            .check_room(partition, batch.header().record_count)?;
+        Ok(Some(target))
     }
 }
 
@@ -165,6 +200,7 @@ pub(super) fn submit(
                 preserve_offset: mode == ProduceMode::AtOriginalOffset,
                 registered: mode.transaction(),
                 is_restored: false,
+                term: None,
             },
             ticket: ticket.traced(trace),
         },

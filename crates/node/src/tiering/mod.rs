@@ -293,6 +293,7 @@ impl TieredReplica {
             retention_bytes: (config.retention_bytes)
                 .filter(|_| !has_restored_objects || config.compaction.is_none()),
             retention_ms: config.retention_ms,
+            retention_min_ms: config.retention_min_ms(),
         }
     }
 

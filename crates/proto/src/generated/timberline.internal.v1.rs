@@ -334,6 +334,47 @@ pub struct RepairBatchesResponse {
     #[prost(message, optional, tag = "2")]
     pub report: ::core::option::Option<CompactionReport>,
 }
+/// The value of a progress record. Each replaces the previous one.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeliveryProgress {
+    /// Every earlier record is delivered.
+    #[prost(int64, tag = "1")]
+    pub start_offset: i64,
+    #[prost(message, repeated, tag = "2")]
+    pub delivered: ::prost::alloc::vec::Vec<ScheduleRange>,
+    #[prost(message, optional, tag = "3")]
+    pub pending: ::core::option::Option<PendingDelivery>,
+}
+/// The records below `end_offset` whose delivery time and offset, compared in that order, are at most
+/// `time_ms` and `offset`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScheduleRange {
+    #[prost(int64, tag = "1")]
+    pub end_offset: i64,
+    #[prost(int64, tag = "2")]
+    pub time_ms: i64,
+    #[prost(int64, tag = "3")]
+    pub offset: i64,
+}
+/// A batch that the target may already have. It has the undelivered records of the range.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PendingDelivery {
+    #[prost(message, optional, tag = "1")]
+    pub range: ::core::option::Option<ScheduleRange>,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub target_id: ::prost::bytes::Bytes,
+    #[prost(int64, tag = "3")]
+    pub producer_id: i64,
+    #[prost(int32, tag = "4")]
+    pub sequence: i32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DelayStatusRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub topic_id: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "2")]
+    pub max_records: u32,
+}
 /// Requests the receiving broker's status.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConsoleStatusRequest {
@@ -673,6 +714,9 @@ pub struct PositionsResult {
     /// Tiered storage failed to provide the record at `age_of`, so `age_ms` is at most a lower bound.
     #[prost(bool, tag = "10")]
     pub is_unreadable: bool,
+    /// The offsets before the end that `delivery.delay.ms` withholds. Sent only with `age_of`.
+    #[prost(int64, tag = "11")]
+    pub withheld: i64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenTransaction {

@@ -24,6 +24,8 @@ pub struct WriteOptions {
     pub preserve_offset: bool,
     /// The batch or marker comes from a restore point, so its producer's state is not checked.
     pub is_restored: bool,
+    /// The batch is valid only in this term.
+    pub term: Option<u64>,
 }
 
 impl<O: Host> Replica<O> {
@@ -79,6 +81,9 @@ impl<O: Host> Replica<O> {
         self.group
             .check_leader()
             .map_err(|error| self.rejection(error))?;
+        if options.term.is_some_and(|term| term != self.group.term()) {
+            return Err(self.not_leader());
+        }
         if !options.is_restored && context.host.is_loading(&self.partition) {
             return Err(Rejection::Loading);
         }

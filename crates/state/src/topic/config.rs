@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use timberline_proto::error::{ApiError, Reason};
 
+use super::delivery::{self, DeliverySettings};
 use super::schemas::{self, SchemaSettings};
 use crate::nearest;
 
@@ -51,6 +52,7 @@ pub struct TopicConfig {
     pub compaction: Option<CompactionSettings>,
     pub tiering: TierSettings,
     pub schemas: SchemaSettings,
+    pub delivery: DeliverySettings,
 }
 
 /// A topic's tiered storage settings.
@@ -156,6 +158,7 @@ impl Key {
         !WITHOUT_EFFECT.contains(&self.name)
             && !TIMESTAMP_LIMITS.contains(&self.name)
             && !schemas::KEYS.contains(&self.name)
+            && !delivery::KEYS.contains(&self.name)
     }
 }
 
@@ -272,6 +275,27 @@ pub const KEYS: &[Key] = &[
         documentation: "How long tombstones and transaction markers are kept after all replicas have compacted up to them, in ms.",
         default: |_| TOMBSTONE_MS.to_string(),
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
+    },
+    Key {
+        name: delivery::DELAY,
+        documentation: "How long after its append a record becomes readable, in ms. Retention counts from then.",
+        default: |_| 0.to_string(),
+        check: |text, _| integer(text, 0, delivery::DELAY_MS_MAX).map(drop),
+    },
+    Key {
+        name: delivery::PAUSED,
+        documentation: "Stops the deliveries to delivery.target. The records are kept.",
+        default: |_| false.to_string(),
+        check: |text, _| boolean(text),
+    },
+    Key {
+        name: delivery::TARGET,
+        documentation: "The topic to which each record moves at the time in its timberline-deliver-at header. retention.ms is then the longest delay.",
+        default: |_| String::new(),
+        check: |text, _| match text {
+            "" => Ok(()),
+            name => super::name::check(name).map_err(|error| error.message),
+        },
     },
     Key {
         name: "file.delete.delay.ms",
@@ -596,6 +620,7 @@ impl TopicConfig {
         TopicConfig {
             compaction,
             schemas: SchemaSettings::of(explicit),
+            delivery: DeliverySettings::of(explicit, retention_ms),
             timestamp_before_ms: timestamp_limit(TIMESTAMP_BEFORE),
             timestamp_after_ms: timestamp_limit(TIMESTAMP_AFTER),
             tiering: TierSettings {
@@ -614,6 +639,34 @@ impl TopicConfig {
             max_message_bytes: size("max.message.bytes", defaults.max_message_bytes) as usize,
             log_append_time: text("message.timestamp.type").is_some_and(|v| v == "LogAppendTime"),
         }
+        .keeping_delayed_records()
+    }
+
+    /// Keeps retention and compaction from removing records before they are delivered.
+    fn keeping_delayed_records(mut self) -> TopicConfig {
+        const SEGMENT_MS_MIN: u64 = 60_000;
+        if !self.delivery.is_used() {
+            return self;
+        }
+        let delay_ms = self.delivery.delay_ms.unsigned_abs();
+        self.retention_bytes = None;
+        self.retention_ms = self.retention_ms.map(|ms| ms + delay_ms);
+        if let Some(compaction) = &mut self.compaction {
+            compaction.lag_ms_min = compaction.lag_ms_min.saturating_add(delay_ms);
+        }
+        if self.delivery.target.is_some() {
+            // The scheduler deletes delivered records instead.
+            self.retention_ms = None;
+            self.segment_ms = self
+                .segment_ms
+                .min(self.delivery.delivered_retention_ms().max(SEGMENT_MS_MIN));
+        }
+        self
+    }
+
+    /// How long a delayed record is kept after its append, however old its timestamp is.
+    pub fn retention_min_ms(&self) -> Option<u64> {
+        self.retention_ms.filter(|_| self.delivery.delay_ms > 0)
     }
 }
 

@@ -41,14 +41,15 @@ impl RaftLog {
         let config = self.config();
         let (log_start, local_start) = (self.segments.log_start(), self.segments.local_start());
         // Evicted records may have later timestamps, but they were not appended later.
-        let by_append_time = local_start > log_start;
+        let by_append_time = config.retention_ms.filter(|_| local_start > log_start);
+        let append_age_min = by_append_time.max(config.retention_min_ms);
         let limits = (config.retention_bytes, config.retention_ms);
         let counted_from = match config.superseded_below {
             0 => 0,
             below if self.compaction().reached.goal.compact_below >= below => 0,
             below => below,
         };
-        let target = self.expired_below(ages, limits, counted_from, by_append_time);
+        let target = self.expired_below(ages, limits, counted_from, append_age_min);
         target.filter(|target| *target > log_start)
     }
 
@@ -59,7 +60,7 @@ impl RaftLog {
         bytes: Option<u64>,
         ms: Option<u64>,
     ) -> Option<i64> {
-        self.expired_below(ages, (bytes, ms), 0, false)
+        self.expired_below(ages, (bytes, ms), 0, None)
     }
 
     fn expired_below(
@@ -67,7 +68,7 @@ impl RaftLog {
         ages: &Ages,
         (retention_bytes, retention_ms): (Option<u64>, Option<u64>),
         counted_from: i64,
-        by_append_time: bool,
+        append_age_min: Option<u64>,
     ) -> Option<i64> {
         let state = self.state.lock();
         let files = self.segments.read();
@@ -105,7 +106,7 @@ impl RaftLog {
                 if !too_old && segment.is_sealed() && segment.age.request_load() {
                     self.scheduler.read_age(segment);
                 }
-                too_old && (!by_append_time || ages.is_over(appended_ms, max))
+                too_old && append_age_min.is_none_or(|min| ages.is_over(appended_ms, min))
             });
             if !too_large && !too_old {
                 break;

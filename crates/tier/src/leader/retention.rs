@@ -44,6 +44,9 @@ impl Known {
         let is_too_old = |max| is_expired(ages, max, max_timestamp, self.appended_ms(row));
         policy.retention_bytes.is_some_and(|max| later_bytes >= max)
             || policy.retention_ms.is_some_and(is_too_old)
+                && policy
+                    .retention_min_ms
+                    .is_none_or(|min| ages.is_over(self.appended_ms(row), min))
     }
 }
 

@@ -196,6 +196,18 @@ pub(super) async fn delete(cluster: &Overview, form: Delete) -> Result<Report, A
         warnings
             .push("It holds a queue's dead letters, which can then not be redriven.".to_owned());
     }
+    if let Some(source) = timberline_state::metadata::plan::delay_topic_of(&table, name) {
+        warnings.push(format!(
+            "The records in {} wait until it is created again.",
+            source.name
+        ));
+    }
+    if table
+        .topic_named(name)
+        .is_some_and(|topic| timberline_state::topic::delivery::target_of(&topic.config).is_some())
+    {
+        warnings.push("Its scheduled records will never be delivered.".to_owned());
+    }
     let known = |text: Option<String>| text.unwrap_or_else(|| "unknown".to_owned());
     let offsets = known(offsets.map(|sum| sum.to_string()));
     Ok(Report {

@@ -2,6 +2,7 @@
 
 import { configureTopic, deleteTopic } from "./actions.js";
 import { chart } from "./chart.js";
+import { delayFacts, scheduled } from "./delays.js";
 import { h } from "./dom.js";
 import { bytes, count, many, rack, rate } from "./format.js";
 import { brokerLink, fact } from "./parts.js";
@@ -77,9 +78,10 @@ export function render(data, context) {
       context.visitor.sees_cluster && h("a", { href: `${context.href("access")}?${new URLSearchParams({ topic: name })}` }, "Who can read it?"),
       mayConfigure && configureTopic(context, name), data.may_delete && !internal && deleteTopic(context, name)),
     h("dl", { class: "facts" }, fact("partitions", count(data.partitions_count)), fact("offsets", count(data.records)), fact("size", bytes(data.bytes)),
-      fact("records / s", rate(data.rate)), queues?.length !== 0 && fact("queues", queueLinks ?? "unknown")),
+      fact("records / s", rate(data.rate)), queues?.length !== 0 && fact("queues", queueLinks ?? "unknown"), data.delays && delayFacts(data.delays)),
     data.may_read ? browser(data, context) : h("p", { class: "notice" }, "The records are not shown; that requires the read permission."),
     h("dl", { class: "facts", id: "details", tabindex: -1 }, fact("id", h("span", { class: "id" }, data.id))),
+    data.delays?.delay_topic && scheduled(data.delays, context),
     data.write && form(data, context),
     chart("Records per second", data.rate_chart, rate, data.sample_ms),
     h("section", null, h("h2", null, "Groups"), missingGroups(data),

@@ -169,6 +169,7 @@ async fn generate_activity(cluster: &Cluster) -> Consumer {
     let admin = crate::cluster::queues::connect(cluster).await.admin();
     admin.alter_queue_config("q", &settings).await.unwrap();
     admin.enable_registry("_schemas").await.unwrap();
+    admin.enable_delays("t", None).await.unwrap();
     crate::cluster::queues::receive(cluster.at(1), "q", "t").await;
     Consumer::start(cluster, join_hello("g", &["t"]))
 }

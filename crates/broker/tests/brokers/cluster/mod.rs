@@ -10,6 +10,7 @@ mod backup;
 mod bootstrap;
 mod copies;
 mod damage;
+mod delays;
 mod disks;
 mod failover;
 mod follower_reads;

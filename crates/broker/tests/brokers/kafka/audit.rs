@@ -25,7 +25,9 @@ const READING: [&str; 10] = [
     "ClusterInfo",
     "Watch",
 ];
-const UNAUDITED_GRPC: [&str; 14] = [
+const UNAUDITED_GRPC: [&str; 15] = [
+    // This consists of audited calls.
+    "EnableDelays",
     // This is audited if its method and path make it a change.
     "CallRegistry",
     "Produce",

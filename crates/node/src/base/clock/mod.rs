@@ -85,6 +85,15 @@ impl Clock {
         }
     }
 
+    /// The cluster time, rounded towards the past. `None` until a majority of the brokers agrees on it.
+    pub(crate) fn agreed_ms(&self) -> Option<i64> {
+        let state = self.state.lock();
+        state.comparison.has_majority().then(|| {
+            self.now_ms()
+                .min(self.steady_ms() + state.comparison.offset_ms())
+        })
+    }
+
     /// The reference time for computing the age of stored data.
     pub(crate) fn ages(&self) -> Ages {
         self.state.lock().comparison.ages(self.steady_ms())

@@ -435,6 +435,7 @@ fn check(config: &BrokerConfig) -> Result<(), ConfigError> {
         ("listen.kafka", listen.kafka.0),
         ("listen.kafka_external", listen.kafka_external.0),
         ("kafka.registry_listen", config.kafka.registry_listen.0),
+        ("kafka.rest_listen", config.kafka.rest_listen.0),
     ];
     let kafka = kafka
         .into_iter()

@@ -510,6 +510,9 @@ sections! {
         /// Address of the schema registry's REST API, conventionally on port 8081. It has the TLS
         /// mode and the connection limit of the Kafka listeners.
         registry_listen: Maybe<SocketAddr> = Maybe(None);
+        /// Address of the HTTP API for records and queues, conventionally on port 8082. It has the
+        /// TLS mode and the connection limit of the Kafka listeners.
+        rest_listen: Maybe<SocketAddr> = Maybe(None);
         /// Create a missing topic when a client requests it and allows automatic creation.
         auto_create_topics: bool = true;
         /// Default number of partitions for a new topic.

@@ -203,6 +203,10 @@ metrics! {
     BACKUP_FAILURES: Counter "timberline_backup_failed_attempts_total" [] Broker ("1")
         "Attempts of this broker, as the controller, to take a restore point that failed and were repeated.";
     BACKUP_PAUSE: Gauge "timberline_backup_pause_seconds" [] Broker ("1") "How long this broker stopped committing for the last attempt.";
+    DELAY_WAITING: Gauge "timberline_delay_waiting_records" [] Broker ("1")
+        "Records that wait in the partitions of delay topics that this broker leads. Absent if it leads none, or the number is unknown.";
+    DELAY_OVERDUE: Gauge "timberline_delay_overdue_seconds" [] Broker ("1") "The longest time for which one of those records has been due.";
+    DELAY_DELIVERED: Counter "timberline_delay_delivered_records_total" [] Broker ("1") "Delayed records that this broker has moved to their targets.";
     REGISTRY_UP: Gauge "timberline_registry_up" [] Broker ("1")
         "1 if this broker's last read of the schema registry's topic succeeded. Absent without a registry. The other gauges of the registry are absent unless it is 1.";
     REGISTRY_SUBJECTS: Gauge "timberline_registry_subjects" [] Broker ("1") "Subjects with a version that is not deleted. Every broker reports all of them.";

@@ -222,35 +222,48 @@ impl Forwarder<'_> {
             partition: planned.partition,
             batch: batch.await?.into_bytes(),
         };
-        let topology = &host.controller.topology;
-        let topic = topic_id(&request.topic_id).unwrap_or_default();
-        let appended = match (
-            topology.leader_of(topic, request.partition),
-            topology.peers(),
-        ) {
-            (Some((_, leader)), Some(peers)) if leader != topology.me() => {
-                (peers.call(
-                    leader,
-                    &calls::APPEND_DEAD_LETTERS,
-                    &request,
-                    APPEND_TIMEOUT,
-                ))
-                .await
-            }
-            _ => append(host, request).await,
-        };
-        match appended.map_err(|error| (error.reason, error)) {
-            Ok(()) | Err((Some(Reason::DuplicateSequence), _)) => Ok(true),
-            Err((
-                Some(Reason::UnknownProducer | Reason::OutOfOrderSequence | Reason::ProducerFenced),
-                _,
-            )) => Ok(false),
-            Err((_, error)) => Err(error),
-        }
+        append_at_leader(host, request).await
     }
 }
 
-/// Appends dead letters to a partition that this broker leads, whatever its `max.message.bytes`.
+/// Appends a batch at its partition's leader. Returns false if the partition will never accept the
+/// batch's producer ID and sequence number.
+///
+/// # Errors
+/// The outcome is unknown.
+pub(crate) async fn append_at_leader(
+    host: &Host,
+    request: pb::AppendDeadLetters,
+) -> Result<bool, ApiError> {
+    let topology = &host.controller.topology;
+    let topic = topic_id(&request.topic_id).unwrap_or_default();
+    let appended = match (
+        topology.leader_of(topic, request.partition),
+        topology.peers(),
+    ) {
+        (Some((_, leader)), Some(peers)) if leader != topology.me() => {
+            (peers.call(
+                leader,
+                &calls::APPEND_DEAD_LETTERS,
+                &request,
+                APPEND_TIMEOUT,
+            ))
+            .await
+        }
+        _ => append(host, request).await,
+    };
+    match appended.map_err(|error| (error.reason, error)) {
+        Ok(()) | Err((Some(Reason::DuplicateSequence), _)) => Ok(true),
+        Err((
+            Some(Reason::UnknownProducer | Reason::OutOfOrderSequence | Reason::ProducerFenced),
+            _,
+        )) => Ok(false),
+        Err((_, error)) => Err(error),
+    }
+}
+
+/// Appends dead letters or delayed records to a partition that this broker leads, whatever its
+/// `max.message.bytes`.
 ///
 /// # Errors
 /// Those of any produce request.

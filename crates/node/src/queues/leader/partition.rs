@@ -322,11 +322,10 @@ impl SharePartition {
 
     /// The retained offsets that the group may read.
     pub(super) fn bounds(&self, delivery: &Delivery) -> Range<i64> {
-        let ends = self.partition.ends();
-        match delivery.settings().read_committed {
-            true => ends.log_start..ends.stable,
-            false => ends.log_start..ends.high_watermark,
-        }
+        self.partition.ends().log_start
+            ..self
+                .partition
+                .readable_end(&self.topic, delivery.settings().read_committed)
     }
 
     /// Changes the state, and then wakes whoever has work to do.

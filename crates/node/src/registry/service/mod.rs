@@ -5,6 +5,7 @@
 
 mod api;
 mod decode;
+mod encode;
 mod follow;
 mod monitor;
 mod setup;
@@ -25,6 +26,7 @@ use uuid::Uuid;
 
 pub(crate) use self::api::is_change;
 pub(crate) use self::decode::Decoder;
+pub use self::encode::Encoder;
 use self::setup::Setup;
 use self::view::View;
 use super::Acls;

@@ -3,13 +3,42 @@
 use timberline_proto::error::ApiError;
 use timberline_storage::OffsetBounds;
 
-use super::Partition;
+use super::{Partition, TopicHandle};
 use crate::base::api_errors;
 
 impl Partition {
     /// The current start and end offsets. A follower's offsets may lag those of the leader.
     pub(crate) fn ends(&self) -> OffsetBounds {
         self.log.records().bounds()
+    }
+
+    /// The offset from which the topic's delay withholds records, or `None` until that is known.
+    pub(crate) fn released(&self, topic: &TopicHandle) -> Option<i64> {
+        match topic.config.load().delivery.delay_ms {
+            0 => Some(i64::MAX),
+            delay_ms => {
+                let (passed_ms, end) = *self.released.lock();
+                (passed_ms >= delay_ms).then_some(end)
+            }
+        }
+    }
+
+    /// The offset at which readers stop.
+    pub(crate) fn readable_end(&self, topic: &TopicHandle, is_committed: bool) -> i64 {
+        let ends = self.ends();
+        let end = if is_committed {
+            ends.stable
+        } else {
+            ends.high_watermark
+        };
+        end.min(self.released(topic).unwrap_or(0).max(ends.log_start))
+    }
+
+    /// Makes the records below `end` readable under this delay.
+    pub(crate) fn release(&self, delay_ms: i64, end: i64) {
+        if std::mem::replace(&mut *self.released.lock(), (delay_ms, end)) != (delay_ms, end) {
+            self.waiters.wake();
+        }
     }
 
     /// The offsets for seeking to the end or rejecting an offset as out of range.

@@ -58,6 +58,8 @@ pub(crate) struct Partition {
     /// copy.
     read_only: OnceLock<String>,
     waiters: Waiters,
+    /// A `delivery.delay.ms`, and the offset below which it has passed.
+    released: Mutex<(i64, i64)>,
     /// Number of local readers that do not require leadership.
     readers: AtomicUsize,
 }
@@ -96,6 +98,7 @@ impl Partition {
             closed: AtomicBool::new(false),
             read_only: OnceLock::new(),
             waiters: Waiters::default(),
+            released: Mutex::default(),
             readers: AtomicUsize::new(0),
             fetches: Fetches::default(),
             restored,

@@ -41,6 +41,16 @@ pub(super) async fn append(
     if topic.config.load().schemas.validates() {
         session.allow(Operation::AlterConfigs, Resource::Topic(&topic.name))?;
     }
+    let delivery = topic.config.load().delivery.clone();
+    if delivery.target.is_some() {
+        if !delivery.is_paused {
+            return Err(ApiError::invalid(
+                "topic",
+                "a delay topic accepts copies only while it is paused; see `timberline delay pause`",
+            ));
+        }
+        session.allow_delivery(Resource::Topic(&topic.name), delivery.target.as_ref())?;
+    }
     let partition = node.replicas.led_partition(&topic, request.partition)?;
     let check = |batch| {
         check_batch(

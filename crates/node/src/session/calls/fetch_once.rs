@@ -88,9 +88,10 @@ async fn fetch(
         ..request
     };
     // If too many polls are being forwarded, redirect the caller.
-    let Ok(_permit) = node.forwarded_polls.try_acquire() else {
+    let permit = node.forwarded_polls.try_acquire();
+    if permit.is_err() && request.max_wait_ms > 0 {
         return Err(error);
-    };
+    }
     let timeout = WAIT_MAX + LEADER_RESPONSE_TIMEOUT;
     let result = tokio::select! {
         result = session.forward_to_leader((leader, &error), &request, timeout) => result,

@@ -1,6 +1,6 @@
 //! The table of unary calls: name, effect, required permission, message types and handler.
 //!
-//! - `topics`, `offsets`, `produce_once`, `copy`, `fetch_once`, `tier`: topics and records.
+//! - `topics`, `offsets`, `produce_once`, `copy`, `fetch_once`, `tier`, `delays`: topics and records.
 //! - `partitions`: replica placement and leadership. `describe`: metadata.
 //! - `brokers`, `operations`, `events`, `backup`: cluster administration.
 //! - `groups`, `transactions`, `queues`: coordinator calls. `registry`: the schema registry.
@@ -14,6 +14,7 @@ mod browse;
 mod changes;
 mod console;
 mod copy;
+pub(super) mod delays;
 pub(super) mod describe;
 mod events;
 pub(super) mod fetch_once;
@@ -21,7 +22,7 @@ pub(super) mod groups;
 mod offsets;
 mod operations;
 mod partitions;
-mod produce_once;
+pub(super) mod produce_once;
 pub(super) mod queues;
 mod registry;
 mod tier;
@@ -228,6 +229,11 @@ calls! {
     "AlterQuota" change Audited Alter Cluster, v1::AlterQuotaRequest => v1::AlterQuotaResponse, access::alter_quota;
     "ListQuotas" local Reads Describe Cluster, v1::ListQuotasRequest => v1::ListQuotasResponse, access::list_quotas;
     "ExplainAccess" local Reads Describe Cluster, v1::ExplainAccessRequest => v1::ExplainAccessResponse, access::explain;
+    // Delayed delivery.
+    "EnableDelays" local Ordinary Describe Topic(&q.topic), v1::EnableDelaysRequest => v1::DelayTopic, delays::enable;
+    "FindDelayTopic" local Reads Describe Topic(&q.topic), v1::FindDelayTopicRequest => v1::DelayTopic, delays::find;
+    "DescribeDelays" local Reads Describe Topic(&q.topic), v1::DescribeDelaysRequest => v1::DescribeDelaysResponse, delays::describe;
+
     // The schema registry.
     "CallRegistry" local Audited Describe Visible, v1::CallRegistryRequest => v1::CallRegistryResponse, registry::call;
     "DescribeRegistry" local Reads Describe Cluster, v1::DescribeRegistryRequest => v1::RegistryStatus, registry::describe;

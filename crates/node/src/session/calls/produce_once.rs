@@ -77,7 +77,13 @@ pub(super) async fn produce_once(
     }
     let topic = session.topic(Operation::Write, request.topic.as_ref())?;
     check_keys(node, &topic, &request.records)?;
-    validate(node, &topic, &request.records).await?;
+    let target = session.target_of(&topic)?;
+    if let Some(target) = &target {
+        for indexed in (0..).zip(&request.records) {
+            check_delayed(node, &topic, target, indexed)?;
+        }
+    }
+    validate(node, target.as_ref().unwrap_or(&topic), &request.records).await?;
     let stamp = stamp(&request)?;
     let mut results = vec![ProduceOnceResult::default(); request.records.len()];
     let mut by_partition: BTreeMap<i32, Vec<(usize, ProduceRecord)>> = BTreeMap::new();
@@ -229,7 +235,11 @@ fn stamp(request: &ProduceOnceRequest) -> Result<Option<ProducerStamp>, ApiError
 
 /// Partitions by the key's murmur2 hash, like Kafka's default partitioner. Records without a key go
 /// round-robin to partitions that have a leader.
-fn choose_partition(topology: &Topology, topic: &TopicHandle, record: &ProduceRecord) -> i32 {
+pub(in crate::session) fn choose_partition(
+    topology: &Topology,
+    topic: &TopicHandle,
+    record: &ProduceRecord,
+) -> i32 {
     let count = topic.partition_count();
     if let Some(key) = &record.key {
         return partition_of_key(key, count) as i32;
@@ -307,8 +317,25 @@ fn check_keys(node: &Node, topic: &TopicHandle, records: &[ProduceRecord]) -> Re
     }
 }
 
+/// Checks a record for a delay topic.
+pub(in crate::session) fn check_delayed(
+    node: &Node,
+    topic: &TopicHandle,
+    target: &TopicHandle,
+    (index, record): (i32, &ProduceRecord),
+) -> Result<(), ApiError> {
+    let record = timberline_record::Record {
+        offset: 0,
+        timestamp: 0,
+        key: record.key.clone(),
+        value: record.value.clone(),
+        headers: headers(record.headers.clone()),
+    };
+    node.delays.check_record(topic, target, (index, &record))
+}
+
 /// Applies the topic's schema validation.
-pub(super) async fn validate(
+pub(in crate::session) async fn validate(
     node: &Node,
     topic: &TopicHandle,
     records: &[ProduceRecord],
@@ -320,7 +347,7 @@ pub(super) async fn validate(
 }
 
 /// Checks that the topic accepts a record's key and size, without writing it.
-pub(super) fn check_record(
+pub(in crate::session) fn check_record(
     node: &Node,
     topic: &TopicHandle,
     record: &ProduceRecord,
@@ -357,6 +384,9 @@ impl PartitionWriter<'_> {
             .build(self.stamp)
             .map_err(|error| ApiError::new(Reason::Internal, error.to_string()));
         let submitted = built.and_then(|batch| {
+            self.node
+                .delays
+                .check_room(self.partition, batch.header().record_count)?;
             let response = ReplyTo::Call(sender);
             let batch = (batch, ProduceMode::Sequential);
             submit(

@@ -11,6 +11,7 @@ use timberline_proto::v1::{
 use timberline_state::metadata::plan::{self, NewTopic, PERSISTED_GENERATIONS_LEVEL};
 use timberline_state::metadata::table::{Topic, id_bytes};
 use timberline_state::topic::config::{KEYS, Key, inherited, is_compact_policy};
+use timberline_state::topic::delivery::TARGET;
 use timberline_state::topic::name::is_internal;
 use timberline_storage::OffsetBounds;
 use tokio::sync::oneshot;
@@ -25,7 +26,7 @@ use crate::replication::metadata::frontend::Frontend;
 use crate::replication::partition::{Outcome, TopicHandle};
 use crate::replication::replicas::LocalReplicas;
 use crate::replication::shard::Work;
-use crate::session::{Operation, Session};
+use crate::session::{Operation, Resource, Session};
 
 pub(super) async fn create(
     session: &Session,
@@ -56,6 +57,7 @@ async fn create_at(
         )
         .with_field("name"));
     }
+    session.allow_delivery(Resource::Topic(&request.name), request.config.get(TARGET))?;
     let keeps = needs_retention_level(node, request.config.iter())?;
     let live = node.topology.usable_brokers();
     let new = NewTopic {
@@ -137,6 +139,7 @@ async fn grow_at(
     node.controller.wait_for_leaders(id).await;
     let topic = info_by_id(node, id);
     if let Some(topic) = &topic {
+        Box::pin(super::delays::grow_with_target(session, &topic.name)).await;
         Box::pin(session.warn_of_ordered_queues(&topic.name)).await;
     }
     Ok(v1::AddPartitionsResponse { topic })
@@ -227,6 +230,9 @@ pub(super) async fn configure(
     let node = &session.node;
     let set = request.changes.iter();
     let set = set.filter_map(|entry| Some((&entry.key, entry.value.as_ref()?)));
+    for (_, target) in set.clone().filter(|(key, _)| *key == TARGET) {
+        session.allow_delivery(Resource::Named(request.topic.as_ref()), Some(target))?;
+    }
     let keeps = needs_retention_level(node, set)?;
     let plan = |table: &_| {
         let topic = plan::resolve(table, request.topic.as_ref())?;

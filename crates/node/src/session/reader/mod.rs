@@ -14,6 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_record::BatchHeader;
 use timberline_state::access::AclIndex;
 use timberline_storage::{
     AbortedOutcome, AbortedTransaction, Cursor, OffsetBounds, ReadOutcome, remove_aborted,
@@ -93,6 +94,7 @@ struct Aborted {
 /// A cursor over one partition.
 pub struct Reader {
     replicas: Arc<LocalReplicas>,
+    topic: Arc<TopicHandle>,
     partition: Arc<Partition>,
     cursor: Cursor,
     /// Follower read state; `None` if only the leader may serve this reader.
@@ -194,6 +196,7 @@ impl Reader {
         }
         Ok(Reader {
             replicas: Arc::clone(replicas),
+            topic: Arc::clone(topic),
             cursor: partition.log.records().cursor(options.offset),
             partition,
             following,
@@ -249,13 +252,10 @@ impl Reader {
         self.partition.ends()
     }
 
-    /// The end of the log at the reader's isolation level.
+    /// The end of the log at the reader's isolation level, without records that a delay withholds.
     pub fn end(&self) -> i64 {
-        let ends = self.partition.ends();
-        match self.isolation {
-            Isolation::Uncommitted => ends.high_watermark,
-            Isolation::Committed | Isolation::Listed => ends.stable,
-        }
+        self.partition
+            .readable_end(&self.topic, self.isolation != Isolation::Uncommitted)
     }
 
     /// The aborted transactions among the records read, for clients that filter them out
@@ -404,7 +404,16 @@ impl Reader {
         if from < log.segments().log_start() {
             return Err(api_errors::out_of_range(from, &log));
         }
-        let (batches, aborted) = loaded.fetched.take(max_bytes);
+        let (mut batches, aborted) = loaded.fetched.take(max_bytes);
+        let released = self.partition.released(&self.topic).unwrap_or(0).max(from);
+        if released < loaded.fetched.offset() {
+            batches.retain(|batch| {
+                released > from
+                    && BatchHeader::decode(batch).is_ok_and(|header| header.base_offset < released)
+            });
+            self.cursor = log.records().cursor(released);
+            return Ok(self.deliver(from, batches, aborted));
+        }
         self.cursor = log.records().cursor(loaded.fetched.offset());
         self.remote = (!loaded.fetched.is_exhausted()).then_some(RemoteRead::Loaded(loaded));
         Ok(self.deliver(from, batches, aborted))

@@ -7,6 +7,7 @@ use timberline_proto::internal::{self as pb, metadata_command::Command};
 
 use super::{Bounds, NewTopic, VERIFIED_BACKUP_LEVEL, create_topic, eligible_brokers};
 use crate::metadata::table::{INDEX_UNKNOWN, Table, id_bytes, topic_id};
+use crate::topic::delivery::{PAUSED, RESTORED, target_of};
 use crate::topic::name::{is_internal, is_restored_internal};
 use crate::topic::schemas::{DISABLED, ROLE};
 
@@ -107,7 +108,15 @@ pub fn restore_topics(
         {
             topic.config.insert(DISABLED.to_owned(), true.to_string());
         }
-        super::registry::check_topic(table, &topic.config.clone().into_iter().collect(), 1)?;
+        let config = topic.config.clone().into_iter().collect();
+        super::registry::check_topic(table, &config, 1)?;
+        super::delays::check_level(table, &config)?;
+        // The original may have delivered the copy's records.
+        if restore.cluster.is_none() && !restore.replaces_topics && target_of(&config).is_some() {
+            topic
+                .config
+                .extend([PAUSED, RESTORED].map(|key| (key.to_owned(), true.to_string())));
+        }
         if let Some(own) = table
             .topic_named(&topic.name)
             .filter(|_| is_restored_internal(&topic.name))

@@ -4,6 +4,7 @@
 mod access;
 mod backup;
 mod brokers;
+mod delays;
 mod operations;
 mod partitions;
 mod queues;
@@ -24,7 +25,7 @@ use super::placement::Placement;
 use super::table::{Broker, Table, Topic, id_bytes, topic_id};
 use crate::topic::config::Explicit;
 use crate::topic::schemas::SchemaSettings;
-use crate::topic::{config, name, tiering};
+use crate::topic::{config, delivery, name, tiering};
 
 pub use access::{alter_acls, alter_quota, alter_user};
 pub use backup::{check_empty, no_point, pin_point, restore_topics};
@@ -32,6 +33,7 @@ pub use brokers::{
     Registration, begin_decommission, begin_drain, directory_abandoned, known_broker,
     raise_feature_level, register_broker, remove_broker, undrain,
 };
+pub use delays::{delay_topic_of, delay_topics_of, delivery_target};
 pub use operations::{cancel, finish_completed, known_operation, remaining};
 pub use partitions::{
     MovePartition, begin_balance, finish_reassign, grow, move_partition, new_leader, prefer,
@@ -368,6 +370,7 @@ pub fn create_topic(
     let explicit = new.config.clone().into_iter().collect();
     check_tiering(table, &Explicit::new(), &explicit, bounds)?;
     registry::check_topic(table, &explicit, partitions as usize)?;
+    delays::check_topic(table, new.name, &explicit, partitions as usize)?;
     Ok(Command::CreateTopic(pb::CreateTopic {
         name: new.name.to_owned(),
         topic_id: id_bytes(new.id),
@@ -514,6 +517,7 @@ pub fn more_partitions(
         ));
     }
     registry::check_topic(table, &topic.config, total)?;
+    delays::check_topic(table, &topic.name, &topic.config, total)?;
     let factor = topic.min_replica_count().max(1);
     let brokers = eligible_brokers(table);
     if factor > brokers {
@@ -569,6 +573,11 @@ pub fn alter_config(
     after.extend(set.clone());
     check_tiering(table, &topic.config, &after, bounds)?;
     registry::check_topic(table, &after, topic.partitions.len())?;
+    delays::check_topic(table, &topic.name, &after, topic.partitions.len())?;
+    delays::check_reduction(&topic.config, &after, &bounds.defaults)?;
+    if after.contains_key(delivery::RESTORED) && !delivery::is_paused(&after) {
+        unset.push(delivery::RESTORED.to_owned());
+    }
     queues::check_dead_letters_kept(table, topic, &after)?;
     Ok(Command::AlterTopicConfig(pb::AlterTopicConfig {
         topic_id: id_bytes(topic.id),

@@ -10,6 +10,7 @@ use super::{CONFIG_CHANGES_MAX, QUEUE_OPERATIONS_LEVEL, QUEUES_LEVEL};
 use crate::metadata::table::{Table, Topic};
 use crate::queues::settings::{self, DEAD_LETTER_TOPIC};
 use crate::topic::config::{Defaults, Explicit, TopicConfig};
+use crate::topic::delivery::DeliverySettings;
 use crate::topic::name::is_internal;
 
 /// Maximum number of groups with settings.
@@ -83,6 +84,9 @@ pub fn dead_letter_topic<'a>(table: &'a Table, name: &str) -> Result<&'a Arc<Top
         Some(_) if is_internal(name) => "is internal".to_owned(),
         Some(topic) if is_compacted(&topic.config) => {
             "is compacted, which would delete dead letters".to_owned()
+        }
+        Some(topic) if DeliverySettings::of(&topic.config, None).is_used() => {
+            "has delayed delivery".to_owned()
         }
         Some(topic) => return Ok(topic),
     };

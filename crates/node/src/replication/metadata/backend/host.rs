@@ -148,6 +148,7 @@ impl Backend {
             retention_bytes: config.retention_bytes,
             superseded_below: restored.map_or(0, |restored| restored.end),
             retention_ms: config.retention_ms,
+            retention_min_ms: config.retention_min_ms(),
             producer_expiry_ms: self.producer_expiry_ms,
             makes_space: false,
             reuses_files: config.reuses_segments,

@@ -24,6 +24,7 @@ use crate::base::activity::{Denial, GroupHistory};
 use crate::explain::{self, Evidence, PartitionEvidence};
 use crate::groups::Handle;
 use crate::replication::positions::{PositionQuery, fetch_positions};
+use crate::session::calls::delays;
 use crate::session::calls::transactions;
 use crate::session::{Operation, Resource, Session};
 
@@ -73,6 +74,7 @@ pub(super) async fn explain_queue(
             }
         }));
     topics.extend(read);
+    let delays = Box::pin(delays::notes(session, &topics)).await;
     add_activity(session, topics, !queue.members.is_empty(), &mut evidence).await;
     let mut explanation = explain::diagnose_queue(
         &queue,
@@ -80,6 +82,7 @@ pub(super) async fn explain_queue(
         evidence.max_delay,
         evidence.gaps,
     );
+    explanation.notes.extend(delays);
     if is_partial {
         explanation.summary += " Only the topics that you may describe were examined.";
     }
@@ -228,6 +231,7 @@ pub(super) async fn explain_group(
         evidence.gaps.push(gap.to_owned());
     }
     topics.extend(partitions.values().map(|partition| partition.topic.clone()));
+    let delays = Box::pin(delays::notes(session, &topics)).await;
     add_activity(
         session,
         topics,
@@ -247,7 +251,9 @@ pub(super) async fn explain_group(
     evidence.failed_commits = history.failed_commits;
     (evidence.events, evidence.rejections) = (history.events, history.rejections);
     add_positions(session, partitions, &mut evidence).await;
-    Ok(explain::diagnose(&evidence))
+    let mut explanation = explain::diagnose(&evidence);
+    explanation.notes.extend(delays);
+    Ok(explanation)
 }
 
 /// The partitions with offsets in open transactions, or `None` if the coordinator cannot write its

@@ -37,7 +37,7 @@ pub(in crate::session) fn check_id(group: &str) -> Result<(), ApiError> {
     check_group_id(group).map_err(|error| convert::error(&error))
 }
 
-fn named(name: &str) -> TopicRef {
+pub(in crate::session) fn named(name: &str) -> TopicRef {
     TopicRef {
         r#ref: Some(topic_ref::Ref::Name(name.to_owned())),
     }

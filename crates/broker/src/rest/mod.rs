@@ -1,0 +1,218 @@
+//! The HTTP API for records and queues (ADR 0060). `openapi.json` describes it.
+//!
+//! - This module authenticates and routes. `limits` bounds memory and waiting, and `response` has
+//!   errors and the JSON of records.
+//! - `produce` writes the records that `input` parses. `topics` describes and reads topics, and
+//!   `queues` receives and acknowledges jobs.
+//!
+//! **Invariant.** Status 200 means that the whole request has succeeded.
+
+mod input;
+mod limits;
+mod produce;
+mod queues;
+mod response;
+mod time;
+mod topics;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{ConnectInfo, Request, State};
+use axum::http::{HeaderMap, HeaderValue, Method, header};
+use axum::response::Response;
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use timberline_node::{Caller, Listener, Node, Origin, Phase, Session};
+use timberline_proto::v1::{TopicRef, topic_ref};
+use tokio::task::JoinHandle;
+
+use self::limits::Limits;
+use self::response::{Reply, Result, invalid};
+use crate::console::{self, Query};
+use crate::login;
+
+struct Server {
+    node: Arc<Node>,
+    limits: Limits,
+}
+
+/// An authenticated request.
+struct Call<'a> {
+    limits: &'a Limits,
+    session: Session,
+    query: Query,
+    /// In lower case, and without parameters.
+    media_type: String,
+    body: Bytes,
+}
+
+impl Call<'_> {
+    /// Parses a body of options, which may be absent. Such calls have no query.
+    fn options<T: DeserializeOwned>(&self) -> Result<T> {
+        self.query.allow_only(&[])?;
+        input::parse_object(if self.body.is_empty() {
+            b"{}"
+        } else {
+            &self.body
+        })
+    }
+}
+
+fn named(topic: &str) -> Option<TopicRef> {
+    Some(TopicRef {
+        r#ref: Some(topic_ref::Ref::Name(topic.to_owned())),
+    })
+}
+
+fn text_of(headers: &HeaderMap, name: header::HeaderName) -> &str {
+    headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
+}
+
+/// Serves until the broker has stopped.
+pub(crate) fn serve(node: &Arc<Node>, listener: Listener, address: SocketAddr) -> JoinHandle<()> {
+    tracing::info!(%address, "serving the HTTP API");
+    let server = Arc::new(Server {
+        node: Arc::clone(node),
+        limits: Limits::new(),
+    });
+    let router = Router::new()
+        .fallback(respond)
+        .with_state(server)
+        .into_make_service_with_connect_info::<Origin>();
+    let stopped = node.lifecycle().reached(Phase::Stopped);
+    node.lifecycle().spawn("rest-listener", |task| async move {
+        task.works();
+        task.report(
+            axum::serve(listener, router)
+                .with_graceful_shutdown(stopped)
+                .await
+                .err(),
+        );
+    })
+}
+
+async fn respond(
+    State(server): State<Arc<Server>>,
+    ConnectInfo(origin): ConnectInfo<Origin>,
+    request: Request,
+) -> Response {
+    let is_v2 = [header::ACCEPT, header::CONTENT_TYPE]
+        .into_iter()
+        .any(|name| text_of(request.headers(), name).contains("vnd.kafka"));
+    let media_type = if is_v2 {
+        "application/vnd.kafka.v2+json"
+    } else {
+        "application/json"
+    };
+    let (Ok(reply) | Err(reply)) = Box::pin(perform(&server, &origin, request)).await;
+    let mut response = reply.into_response(&server.limits);
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
+    response
+}
+
+/// Keeps web pages from using the API through their visitors' browsers.
+fn check_browser(node: &Node, headers: &HeaderMap) -> Result<()> {
+    if headers.contains_key(header::ORIGIN) {
+        return Err(Reply::error(40301, "a web page cannot use this API"));
+    }
+    // Only a browser can be misled by DNS rebinding. Other clients use the names of load balancers.
+    match login::user_agent(headers).starts_with("Mozilla/") {
+        true => console::check_host(node.config(), headers)
+            .map_err(|error| Reply::error(40301, error.message)),
+        false => Ok(()),
+    }
+}
+
+async fn perform(server: &Server, origin: &Origin, request: Request) -> Result<Reply> {
+    let (head, body) = request.into_parts();
+    check_browser(&server.node, &head.headers)?;
+    let session = Session::new(&server.node, Caller::client(Some(origin)));
+    session.set_client_name(login::user_agent(&head.headers));
+    login::log_in(&session, &head.headers).await?;
+    if !["", "identity"].contains(&text_of(&head.headers, header::CONTENT_ENCODING)) {
+        return Err(Reply::error(415, "compressed bodies are not supported"));
+    }
+    if head
+        .headers
+        .contains_key(timberline_state::delays::time::DELIVER_AT)
+    {
+        return Err(invalid(
+            "a delivery time belongs in the body or the query, as `deliver_at`",
+        ));
+    }
+    let media_type = text_of(&head.headers, header::CONTENT_TYPE)
+        .split(';')
+        .next()
+        .unwrap_or_default();
+    let call = Call {
+        limits: &server.limits,
+        session,
+        query: Query::parse(head.uri.query().unwrap_or_default())?,
+        media_type: media_type.trim().to_ascii_lowercase(),
+        body: server.limits.receive(body).await?,
+    };
+    let path = console::segments(head.uri.path().trim_matches('/'))?;
+    let method = if head.method == Method::HEAD {
+        "GET"
+    } else {
+        head.method.as_str()
+    };
+    route(
+        &call,
+        method,
+        &Vec::from_iter(path.iter().map(String::as_str)),
+    )
+    .await
+}
+
+async fn route(call: &Call<'_>, method: &str, path: &[&str]) -> Result<Reply> {
+    let partition = |text| console::number::<i32>("partition", text);
+    match (method, path) {
+        ("GET", ["" | "openapi.json"]) => {
+            Ok(Reply::new(200, include_bytes!("openapi.json").to_vec()))
+        }
+        ("GET", ["topics"]) => topics::list(call).await,
+        ("GET", ["topics", topic]) => topics::describe(call, topic).await,
+        ("GET", ["topics", topic, "partitions"]) => topics::partitions(call, topic, None).await,
+        ("GET", ["topics", topic, "partitions", number]) => {
+            topics::partitions(call, topic, Some(partition(number)?)).await
+        }
+        ("GET", ["topics", topic, "partitions", number, "records"]) => {
+            topics::read(call, topic, partition(number)?).await
+        }
+        ("GET", ["topics", topic, "delays"]) => topics::describe_delays(call, topic).await,
+        ("PUT", ["topics", topic, "delays"]) => topics::enable_delays(call, topic).await,
+        ("POST", ["topics", topic]) => produce::produce(call, topic, None).await,
+        ("POST", ["topics", topic, "partitions", number]) => {
+            produce::produce(call, topic, Some(partition(number)?)).await
+        }
+        ("PUT", ["queues", queue]) => queues::create(call, queue).await,
+        ("POST", ["queues", queue, "receive"]) => queues::receive(call, queue).await,
+        ("POST", ["queues", queue, "acknowledge"]) => queues::acknowledge(call, queue).await,
+        (_, ["consumers", ..]) => Err(Reply::error(
+            404,
+            "consumer instances are not supported; use POST /queues/{queue}/receive, or GET /topics/{topic}/partitions/{partition}/records",
+        )),
+        (
+            _,
+            ["" | "openapi.json" | "topics"]
+            | ["topics", _, "partitions"]
+            | ["topics", _, "partitions", _, "records"],
+        ) => Err(Reply::allows("GET")),
+        (_, ["topics", _] | ["topics", _, "partitions", _]) => Err(Reply::allows("GET, POST")),
+        (_, ["topics", _, "delays"]) => Err(Reply::allows("GET, PUT")),
+        (_, ["queues", _]) => Err(Reply::allows("PUT")),
+        (_, ["queues", _, "receive" | "acknowledge"]) => Err(Reply::allows("POST")),
+        _ => Err(Reply::error(
+            404,
+            "there is no such path; see /openapi.json",
+        )),
+    }
+}

@@ -1,0 +1,272 @@
+//! Creates queues, and receives and acknowledges their jobs.
+
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use timberline_node::{Operation, Resource};
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::v1::{self, AcknowledgeType, reset_offsets_item::To};
+use timberline_state::queues::settings::DEAD_LETTER_TOPIC;
+use tokio::time::Instant;
+
+use super::input::List;
+use super::limits::{WAIT_MS_MAX, retrying};
+use super::response::{Reply, Result, code_of, deciding, invalid, ok, record_json};
+use super::time::duration_ms;
+use super::{Call, named};
+
+/// A forwarded wait outlives its client, and would then lock records for nobody.
+const WAIT_STEP: Duration = Duration::from_secs(1);
+const RESPONSE_BYTES: usize = 1 << 20;
+
+/// The topics that a queue reads.
+async fn topics_of(call: &Call<'_>, queue: &str) -> Result<Vec<String>, ApiError> {
+    let described = retrying(|| {
+        call.session.call(v1::DescribeQueueRequest {
+            group_id: queue.to_owned(),
+            no_lag: true,
+        })
+    })
+    .await?;
+    let mut topics = Vec::from_iter(described.partitions.into_iter().map(|at| at.topic));
+    topics.dedup();
+    Ok(topics)
+}
+
+/// Treats one kind of error as the absence of a result.
+fn unless<T>(reason: Reason, result: Result<T, ApiError>) -> Result<Option<T>, ApiError> {
+    match result {
+        Err(error) if error.reason == Some(reason) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+async fn ensure_topic(call: &Call<'_>, name: &str) -> Result<(), ApiError> {
+    if call.session.topic_id(name).is_none() {
+        let request = v1::CreateTopicRequest {
+            name: name.to_owned(),
+            partitions: 1,
+            ..Default::default()
+        };
+        unless(Reason::TopicExists, call.session.call(request).await)?;
+    }
+    Ok(())
+}
+
+/// Starts a queue at the beginning of a topic, unless it reads that topic already.
+async fn ensure_started(call: &Call<'_>, queue: &str, topic: &str) -> Result<(), ApiError> {
+    let is_started = async || {
+        unless(Reason::UnknownGroup, topics_of(call, queue).await)
+            .map(|known| known.iter().flatten().any(|name| name == topic))
+    };
+    if is_started().await? {
+        return Ok(());
+    }
+    let items = vec![v1::ResetOffsetsItem {
+        topic: named(topic),
+        partitions: Vec::new(),
+        to: Some(To::Earliest(true)),
+    }];
+    let reset = call
+        .session
+        .call(v1::ResetQueueRequest {
+            group_id: queue.to_owned(),
+            items,
+            ..Default::default()
+        })
+        .await;
+    // Another caller may have been faster, and be receiving.
+    if reset.is_err() && is_started().await? {
+        return Ok(());
+    }
+    let error = reset?.results.into_iter().find_map(|result| result.error);
+    error.map_or(Ok(()), |error| Err(ApiError::from_item(&error)))
+}
+
+pub(super) async fn create(call: &Call<'_>, queue: &str) -> Result<Reply> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Options {
+        topic: Option<String>,
+        dead_letters: Option<String>,
+        #[serde(default)]
+        delays: bool,
+    }
+
+    let (
+        Options {
+            topic,
+            dead_letters,
+            delays,
+        },
+        session,
+    ) = (call.options()?, &call.session);
+    session.allow(Operation::Read, Resource::Group(queue))?;
+    let known = unless(Reason::UnknownGroup, topics_of(call, queue).await)?.unwrap_or_default();
+    let topic = topic
+        .or(known.first().cloned())
+        .unwrap_or_else(|| queue.to_owned());
+    session.allow(Operation::Read, Resource::Topic(&topic))?;
+    if dead_letters.as_ref() == Some(&topic) {
+        return Err(invalid("a queue cannot read its own dead-letter topic"));
+    }
+    timberline_state::topic::name::check(&topic)?;
+    // The queue comes last, so that no job can fail before it has its dead-letter topic.
+    if let Some(name) = dead_letters {
+        ensure_topic(call, &name).await?;
+        let changes = vec![v1::ConfigChange {
+            key: DEAD_LETTER_TOPIC.to_owned(),
+            value: Some(name),
+        }];
+        session
+            .call(v1::AlterQueueConfigRequest {
+                group_id: queue.to_owned(),
+                changes,
+                ..Default::default()
+            })
+            .await?;
+    }
+    ensure_topic(call, &topic).await?;
+    if delays {
+        session
+            .call(v1::EnableDelaysRequest {
+                topic: topic.clone(),
+                max_delay_ms: None,
+            })
+            .await?;
+    }
+    retrying(|| ensure_started(call, queue, &topic)).await?;
+    ok(&json!({"queue": queue, "topic": topic, "created": known.is_empty()}))
+}
+
+pub(super) async fn receive(call: &Call<'_>, queue: &str) -> Result<Reply> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Options {
+        topic: Option<String>,
+        max_records: Option<i32>,
+        #[serde(default)]
+        wait_ms: i32,
+    }
+
+    let Options {
+        topic,
+        max_records,
+        wait_ms,
+    } = call.options()?;
+    let (max_records @ 1..=1_000, 0..=WAIT_MS_MAX) = (max_records.unwrap_or(1), wait_ms) else {
+        return Err(invalid(format!(
+            "`max_records` must be 1 to 1000, and `wait_ms` 0 to {WAIT_MS_MAX}"
+        )));
+    };
+    let (_permit, deadline) = (
+        call.limits.poll(wait_ms)?,
+        Instant::now() + Duration::from_millis(wait_ms as u64),
+    );
+    let [topic] = match topic {
+        Some(topic) => [topic],
+        None => topics_of(call, queue).await?.try_into().map_err(|_| {
+            invalid("the queue does not have exactly one topic, so the body needs `topic`")
+        })?,
+    };
+    let jobs = loop {
+        // Once records are locked, the response cannot be refused.
+        drop(call.limits.reserve(RESPONSE_BYTES)?);
+        let max_wait_ms = deadline
+            .saturating_duration_since(Instant::now())
+            .min(WAIT_STEP)
+            .as_millis() as i64;
+        let request = v1::ReceiveRequest {
+            group_id: queue.to_owned(),
+            topic: topic.clone(),
+            max_records,
+            max_wait_ms,
+        };
+        let jobs = retrying(|| call.session.call(request.clone()))
+            .await?
+            .records;
+        if !jobs.is_empty() || Instant::now() >= deadline {
+            break jobs;
+        }
+    };
+    let records = jobs.into_iter().map(|job| {
+        let mut json = record_json(&job.topic, job.partition, &job.record.unwrap_or_default());
+        json["receipt"] = URL_SAFE_NO_PAD.encode(job.receipt).into();
+        json["attempt"] = job.delivery_count.into();
+        json["final_attempt"] = job.is_final_attempt.into();
+        json["lock_ms"] = job.lock_ms.into();
+        json
+    });
+    ok(&json!({"records": Value::from_iter(records)}))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Acknowledgement {
+    receipt: String,
+    action: Option<String>,
+    delay: Option<String>,
+    reason: Option<String>,
+}
+
+impl Acknowledgement {
+    fn into_proto(self) -> Result<v1::Acknowledgement, String> {
+        let kind = match (self.action.as_deref(), &self.delay, &self.reason) {
+            (None | Some("accept"), None, None) => AcknowledgeType::Accept,
+            (Some("renew"), None, None) => AcknowledgeType::Renew,
+            (Some("reject"), None, _) => AcknowledgeType::Reject,
+            (Some("release"), ..) => AcknowledgeType::Release,
+            _ => return Err("`action` must be accept, renew, reject (with an optional reason) or release (with an optional delay and reason)".to_owned()),
+        };
+        Ok(v1::Acknowledgement {
+            receipt: URL_SAFE_NO_PAD
+                .decode(self.receipt)
+                .map_err(|_| "the receipt is malformed")?
+                .into(),
+            r#type: kind.into(),
+            delay_ms: self.delay.as_deref().map(duration_ms).transpose()?,
+            reason: self.reason.unwrap_or_default().chars().take(256).collect(),
+            is_interrupted: false,
+        })
+    }
+}
+
+pub(super) async fn acknowledge(call: &Call<'_>, queue: &str) -> Result<Reply> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Options {
+        records: List<Acknowledgement, 1_000>,
+    }
+
+    let items = call.options::<Options>()?.records.0.into_iter().enumerate();
+    let acknowledgements = items
+        .map(|(index, item)| {
+            item.into_proto()
+                .map_err(|flaw| invalid(format!("record {index}: {flaw}")))
+        })
+        .collect::<Result<_>>()?;
+    let results = call
+        .session
+        .call(v1::AcknowledgeRequest {
+            group_id: queue.to_owned(),
+            acknowledgements,
+        })
+        .await?
+        .results;
+    let errors = Vec::from_iter(
+        results
+            .iter()
+            .map(|result| result.error.as_ref().map(ApiError::from_item)),
+    );
+    let results = results.iter().zip(&errors).map(|(result, error)| {
+        json!({"error_code": error.as_ref().map(code_of), "error": error.as_ref().map(|error| &error.message), "dropped": result.is_dropped})
+    });
+    let body = json!({"results": Value::from_iter(results)});
+    match deciding(errors.iter().flatten()) {
+        Some(error) => Err(Reply::failure(error, body)),
+        None => ok(&body),
+    }
+}

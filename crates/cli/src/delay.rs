@@ -1,0 +1,244 @@
+//! `timberline delay`.
+
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use clap_complete::ArgValueCandidates;
+use humantime::format_duration;
+use serde_json::{Value, json};
+use timberline_client::{Admin, ConfigChange, DelayStatus};
+
+use crate::complete::topics;
+use crate::connect::AdminArgs;
+use crate::failure::Failure;
+use crate::output::{columns, key_values, print};
+use crate::values::{parse_delay, show_time};
+
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Enable delayed delivery for a topic, and show what is scheduled.
+///
+/// Delayed records wait in a second topic, the delay topic. To delay all records of a topic equally,
+/// set its delivery.delay.ms instead.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  timberline delay enable orders
+  echo reminder | timberline produce orders --delay 10m
+  timberline delay show orders")]
+pub(crate) struct DelayArgs {
+    #[command(subcommand)]
+    command: DelayCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum DelayCommand {
+    /// Create the delay topic, TOPIC-delayed, or change its longest delay.
+    Enable {
+        /// The longest delay [default: 30d].
+        #[arg(long, value_name = "TIME", value_parser = parse_delay)]
+        max_delay: Option<Duration>,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Show the number of waiting records, and those that are due first.
+    Show {
+        /// The number of records to list.
+        #[arg(short = 'n', long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(..=1000))]
+        count: u32,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Stop the deliveries. New records are still accepted, and all are kept.
+    Pause(Target),
+    /// Continue the deliveries.
+    Resume(Target),
+}
+
+#[derive(Debug, Args)]
+struct Target {
+    /// The topic that receives the records, or one of its delay topics.
+    #[arg(add = ArgValueCandidates::new(topics))]
+    topic: String,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+pub(crate) async fn run(DelayArgs { command }: DelayArgs) -> Result<(), Failure> {
+    use DelayCommand::{Enable, Pause, Resume, Show};
+    let (Enable { target, .. } | Show { target, .. } | Pause(target) | Resume(target)) = &command;
+    let (admin, topic, output) = (
+        target.common.admin().await?,
+        &target.topic,
+        target.common.output,
+    );
+    match command {
+        Enable { max_delay, .. } => {
+            let found = admin.enable_delays(topic, max_delay).await?;
+            let value = json!({"delay_topic": found.name, "max_delay_ms": found.max_delay.as_millis() as u64, "paused": found.is_paused});
+            let state = if found.is_paused {
+                ", which is paused"
+            } else {
+                ""
+            };
+            print(output, &value, || {
+                format!(
+                    "{} accepts delays of up to {} through {}{state}\n",
+                    found.target,
+                    format_duration(found.max_delay),
+                    found.name
+                )
+            })
+        }
+        Show { count, .. } => {
+            let status = admin.describe_delays(topic, count).await?;
+            print(output, &value(&status), || text(topic, &status))
+        }
+        Pause(_) | Resume(_) => {
+            let is_paused = matches!(command, Pause(_));
+            let name = set_paused(&admin, topic, is_paused).await?;
+            print(
+                output,
+                &json!({"delay_topic": name, "paused": is_paused}),
+                || format!("{} {name}\n", if is_paused { "paused" } else { "resumed" }),
+            )
+        }
+    }
+}
+
+/// Waits until every leader has applied the setting. Returns the delay topic.
+async fn set_paused(admin: &Admin, topic: &str, is_paused: bool) -> Result<String, Failure> {
+    let status = admin.describe_delays(topic, 0).await?;
+    let name = match (status.delay_topic, status.other_delay_topics.join(", ")) {
+        (Some(found), _) => found.name,
+        (None, others) if others.is_empty() => {
+            return Err(Failure::failed(format!("{topic} has no delay topic")));
+        }
+        (None, others) => {
+            return Err(Failure::failed(format!(
+                "{topic} has only restored or paused delay topics: {others}"
+            ))
+            .next("Name the one that you mean instead of the target."));
+        }
+    };
+    admin
+        .alter_config(
+            &name,
+            &[ConfigChange::set("delivery.paused", is_paused.to_string())],
+            false,
+        )
+        .await?;
+    let began = Instant::now();
+    loop {
+        let mut partitions = admin
+            .describe_delays(&name, 0)
+            .await?
+            .partitions
+            .into_iter();
+        match partitions.find(|at| at.is_paused != Some(is_paused)) {
+            None => return Ok(name),
+            Some(_) if began.elapsed() < PAUSE_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
+            Some(at) => {
+                return Err(Failure::failed(format!(
+                    "the setting is changed, but the leader of {name}/{} has not applied it",
+                    at.partition
+                )));
+            }
+        }
+    }
+}
+
+fn waiting(status: &DelayStatus) -> Option<i64> {
+    let waiting: Option<i64> = status.partitions.iter().map(|at| at.waiting).sum();
+    waiting.filter(|_| status.delay_topic.is_some() || status.other_delay_topics.is_empty())
+}
+
+fn value(status: &DelayStatus) -> Value {
+    let source = status.delay_topic.as_ref();
+    let partitions = status.partitions.iter().map(|at| {
+        json!({
+            "partition": at.partition,
+            "waiting": at.waiting,
+            "next_ms": at.next_ms,
+            "overdue_ms": at.overdue.as_millis() as u64,
+            "problem": at.problem,
+        })
+    });
+    let records = status.records.iter().map(|at| json!({"partition": at.partition, "offset": at.offset, "deliver_at": at.deliver_at_ms}));
+    json!({
+        "delay_ms": status.delay.as_millis() as u64,
+        "withheld": status.withheld,
+        "delay_topic": source.map(|at| &at.name),
+        "other_delay_topics": status.other_delay_topics,
+        "target": source.map(|at| &at.target),
+        "max_delay_ms": source.map(|at| at.max_delay.as_millis() as u64),
+        "paused": source.is_some_and(|at| at.is_paused),
+        "waiting": waiting(status),
+        "partitions": Value::from_iter(partitions),
+        "records": Value::from_iter(records),
+    })
+}
+
+fn text(topic: &str, status: &DelayStatus) -> String {
+    let known =
+        |number: Option<i64>| number.map_or("unknown".to_owned(), |number| number.to_string());
+    let mut pairs = Vec::new();
+    if !status.delay.is_zero() {
+        pairs.extend([
+            ("delay", format_duration(status.delay).to_string()),
+            ("withheld", known(status.withheld)),
+        ]);
+    }
+    if !status.other_delay_topics.is_empty() {
+        pairs.push(("paused, not counted", status.other_delay_topics.join(", ")));
+    }
+    let Some(source) = &status.delay_topic else {
+        return if pairs.is_empty() {
+            format!("{topic} has no delays\n")
+        } else {
+            key_values(&pairs)
+        };
+    };
+    pairs.extend([
+        (
+            "delay topic",
+            source.name.clone() + if source.is_paused { " (paused)" } else { "" },
+        ),
+        ("target", source.target.clone()),
+        (
+            "longest delay",
+            format_duration(source.max_delay).to_string(),
+        ),
+        ("waiting", known(waiting(status))),
+    ]);
+    pairs.extend(status.partitions.iter().filter_map(|at| {
+        Some((
+            "problem",
+            format!("partition {}: {}", at.partition, at.problem.as_ref()?),
+        ))
+    }));
+    let Some(first) = status.records.first() else {
+        return key_values(&pairs);
+    };
+    let rows = status.records.iter().map(|at| {
+        let time = match at.deliver_at_ms {
+            None => "never".to_owned(),
+            Some(0) => "at once".to_owned(),
+            Some(ms) => show_time(ms),
+        };
+        vec![time, at.partition.to_string(), at.offset.to_string()]
+    });
+    let table = columns(
+        &["DELIVERY", "PARTITION", "OFFSET"],
+        &["PARTITION", "OFFSET"],
+        rows.collect(),
+    );
+    format!(
+        "{}\n{table}\nRead one with `timberline consume {} -p {} --from {} -n 1`.\n",
+        key_values(&pairs),
+        source.name,
+        first.partition,
+        first.offset
+    )
+}

@@ -1,0 +1,83 @@
+//! Checks the records that clients write to a delay topic, so that each can be delivered later.
+
+use timberline_proto::detail;
+use timberline_proto::error::ApiError;
+use timberline_record::Record;
+use timberline_state::delays::schedule::WAITING_MAX;
+use timberline_state::delays::time;
+
+use super::Delays;
+use super::log::{RECORD_BYTES_MAX, is_progress, size_of, time_of};
+use super::scheduler::Scheduler;
+use crate::replication::partition::{Partition, TopicHandle};
+
+impl Scheduler {
+    /// The number of records that the partition still accepts. Offsets that are not indexed count.
+    pub(super) fn room(&self) -> i64 {
+        let (end, schedule) = (
+            self.replica.partition.log.segments().end_offset(),
+            self.schedule.lock(),
+        );
+        let unindexed = if self.is_loaded() {
+            (end - schedule.end()).max(0)
+        } else {
+            0
+        };
+        WAITING_MAX as i64 - schedule.count() as i64 - unindexed
+    }
+}
+
+impl Delays {
+    /// An error that Kafka's clients see as `INVALID_RECORD`. Idempotent producers continue after it.
+    pub(crate) fn rejection(message: String) -> ApiError {
+        ApiError::invalid("records", message).with_detail(detail::MALFORMED, true)
+    }
+
+    /// # Errors
+    /// `INVALID_ARGUMENT` if the partition cannot take this many more records.
+    pub(crate) fn check_room(&self, partition: &Partition, records: i32) -> Result<(), ApiError> {
+        match self.scheduler_of(partition) {
+            Some(scheduler) if scheduler.room() < records.into() => {
+                Err(Delays::rejection(format!(
+                    "{}/{} has reached its limit of {WAITING_MAX} waiting records; wait for deliveries, or add partitions to the target",
+                    scheduler.replica.topic.name, partition.number
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// # Errors
+    /// `INVALID_ARGUMENT` with the record's index.
+    pub(crate) fn check_record(
+        &self,
+        topic: &TopicHandle,
+        target: &TopicHandle,
+        (index, record): (i32, &Record),
+    ) -> Result<(), ApiError> {
+        let config = target.config.load();
+        let bytes_max = config.max_message_bytes.min(RECORD_BYTES_MAX);
+        let checked = match time_of(record) {
+            Err(flaw) => Err(flaw),
+            _ if is_progress(record) => Err("only the broker writes progress records".to_owned()),
+            _ if size_of(record) > bytes_max => Err(format!(
+                "without compression, it exceeds the target's limit of {bytes_max} bytes"
+            )),
+            _ if config.compaction.is_some() && record.key.is_none() => {
+                Err("the target is compacted, so each record needs a key".to_owned())
+            }
+            Ok(Some(ms)) => time::check(
+                ms,
+                self.host.replicas.clock.now_ms(),
+                topic.config.load().delivery.max_delay_ms,
+            ),
+            Ok(None) => Ok(()),
+        };
+        checked.map_err(|flaw| {
+            Delays::rejection(format!(
+                "record {index} of the batch cannot be scheduled: {flaw}"
+            ))
+            .with_detail(detail::RECORD_INDEX, index)
+        })
+    }
+}

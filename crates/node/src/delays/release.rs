@@ -1,0 +1,71 @@
+//! Advances the offset up to which a replica with `delivery.delay.ms` is readable.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use timberline_state::delays::release::Release;
+use timberline_tier::History;
+use tokio::time::{sleep, timeout};
+
+use super::{Delayed, NO_AGREED_TIME, TICK};
+use crate::replication::partition::Signal;
+
+const INTERVAL_MIN: Duration = Duration::from_millis(10);
+
+/// Runs until the delay changes or the replica is removed.
+pub(super) async fn run(replica: &Arc<Delayed>, delay_ms: i64) {
+    let (mut release, signal, partition) =
+        (Release::new(delay_ms), Signal::new(), &replica.partition);
+    while replica.is_hosted() && replica.topic.config.load().delivery.delay_ms == delay_ms {
+        let shared = Arc::clone(replica);
+        let advanced = replica
+            .with_log(move |log| Ok((advance(&shared, log, &mut release, delay_ms), release)))
+            .await;
+        let Ok((wait_ms, advanced)) = advanced else {
+            break;
+        };
+        release = advanced;
+        match wait_ms {
+            Some(ms) => {
+                sleep(Duration::from_millis(ms.unsigned_abs()).clamp(INTERVAL_MIN, TICK)).await
+            }
+            None => {
+                partition.waiters().register(&signal, 0);
+                if partition.ends().high_watermark <= release.end() {
+                    let _ = timeout(TICK, signal.wait()).await;
+                }
+                partition.waiters().unregister(&signal, 0);
+            }
+        }
+    }
+    partition.advanced();
+}
+
+/// Returns the time in ms until more records may be due. Blocking.
+fn advance(replica: &Delayed, log: &History, release: &mut Release, delay_ms: i64) -> Option<i64> {
+    let (partition, clock) = (&replica.partition, &replica.host.replicas.clock);
+    let (ends, local_start) = (partition.ends(), partition.log.segments().local_start());
+    let now = (clock.steady_ms(), clock.agreed_ms());
+    let mut problem = now.1.is_none().then(|| NO_AGREED_TIME.to_owned());
+    let mut time_of = |offset| {
+        log.append_time_of(offset)
+            .inspect_err(|error| problem = Some(error.to_string()))
+            .ok()
+            .flatten()
+    };
+    // The store is needed only if no local record is due (INV-18).
+    let mut wait_ms = release.advance(
+        now,
+        local_start.max(ends.log_start)..ends.high_watermark,
+        &mut time_of,
+    );
+    if release.end().max(ends.log_start) < local_start {
+        wait_ms = release.advance(now, ends.log_start..ends.high_watermark, &mut time_of);
+    }
+    problem.take_if(|_| wait_ms.is_none());
+    if problem.is_none() || release.end() > 0 {
+        partition.release(delay_ms, release.end());
+    }
+    *replica.problem.lock() = problem;
+    wait_ms
+}

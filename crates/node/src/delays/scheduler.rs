@@ -1,0 +1,338 @@
+//! Performs the steps of a partition's [`Schedule`], for one term of its leader.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::internal as pb;
+use timberline_record::ProducerStamp;
+use timberline_replica::WriteOptions;
+use timberline_state::delays::schedule::{Schedule, Step};
+use timberline_state::metadata::plan::delivery_target;
+use timberline_state::metadata::table::id_bytes;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::log::{self, Chunk};
+use super::{Delayed, NO_AGREED_TIME, TICK};
+use crate::base::api_errors;
+use crate::base::backoff::Backoff;
+use crate::coordinator::leads;
+use crate::queues::leader::append_at_leader;
+use crate::replication::ack::Ticket;
+use crate::replication::partition::Signal;
+use crate::replication::shard::Work;
+
+/// The pause after a batch that was not full. It limits the number of progress records.
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
+const TRIM_INTERVAL: Duration = Duration::from_secs(10);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+const BACKOFF: Backoff = Backoff::gradual(Duration::from_millis(20), TICK);
+/// The value of [`Scheduler::idle_at_ms`] while the index is being rebuilt.
+const LOADING: i64 = -1;
+
+pub(super) struct Scheduler {
+    pub(super) replica: Arc<Delayed>,
+    term: u64,
+    /// A paused scheduler only counts the records.
+    pub(super) is_paused: bool,
+    pub(super) schedule: Mutex<Schedule>,
+    /// When no record was due for the last time, or 0 if never.
+    pub(super) idle_at_ms: AtomicI64,
+    pub(super) started_ms: i64,
+    /// The first offset of the oldest open transaction, and when it was first seen.
+    pub(super) blocked: Mutex<Option<(i64, i64)>>,
+}
+
+impl Scheduler {
+    pub(super) fn new(replica: Arc<Delayed>, term: u64, is_paused: bool) -> Arc<Scheduler> {
+        Arc::new(Scheduler {
+            started_ms: replica.host.replicas.clock.now_ms(),
+            replica,
+            term,
+            is_paused,
+            schedule: Mutex::default(),
+            blocked: Mutex::default(),
+            idle_at_ms: AtomicI64::new(LOADING),
+        })
+    }
+
+    pub(super) fn is_loaded(&self) -> bool {
+        self.idle_at_ms.load(Ordering::Acquire) != LOADING
+    }
+
+    pub(super) fn leads(&self) -> bool {
+        leads(&self.replica.partition, self.term) && self.replica.is_hosted()
+    }
+
+    /// Whether the topic still has the settings with which this scheduler started.
+    fn is_wanted(&self) -> bool {
+        let settings = &self.replica.topic.config.load().delivery;
+        settings.target.is_some() && settings.is_paused == self.is_paused
+    }
+
+    /// Runs until the leadership or the settings change.
+    pub(super) async fn run(&self, delivered: &AtomicU64) {
+        let (mut backoff, mut trimmed_at, signal) = (BACKOFF, Instant::now(), Signal::new());
+        let partition = &self.replica.partition;
+        while self.leads() {
+            let (is_wanted, stable) = (self.is_wanted(), partition.ends().stable);
+            let result = match self.is_loaded() {
+                true => self.work(is_wanted, delivered).await,
+                false => self.load().await.map(|()| true),
+            };
+            *self.replica.problem.lock() = result.as_ref().err().map(|error| error.message.clone());
+            if result.is_ok()
+                && is_wanted
+                && !self.is_paused
+                && trimmed_at.elapsed() >= TRIM_INTERVAL
+            {
+                self.trim().await;
+                trimmed_at = Instant::now();
+            }
+            match result {
+                Ok(true) => backoff.reset(),
+                _ if !is_wanted => return,
+                Err(_) => backoff.wait().await,
+                Ok(false) => {
+                    let wait = self.idle_time();
+                    partition.waiters().register(&signal, 0);
+                    if partition.ends().stable == stable {
+                        let _ = timeout(wait, signal.wait()).await;
+                    }
+                    partition.waiters().unregister(&signal, 0);
+                }
+            }
+        }
+    }
+
+    /// The time until the next record is due.
+    fn idle_time(&self) -> Duration {
+        let now_ms = self.replica.host.replicas.clock.now_ms();
+        match self.schedule.lock().next_ms().filter(|_| !self.is_paused) {
+            Some(next_ms) => TICK.min(Duration::from_millis(
+                (next_ms - now_ms).max(1).unsigned_abs(),
+            )),
+            None => TICK,
+        }
+    }
+
+    async fn read(&self, offsets: Range<i64>) -> Result<Chunk, ApiError> {
+        if !self.leads() {
+            return Err(api_errors::end_unknown());
+        }
+        self.replica.with_log(|log| Chunk::read(log, offsets)).await
+    }
+
+    /// Searches backwards for the last progress record, and rebuilds the index from there.
+    async fn load(&self) -> Result<(), ApiError> {
+        let partition = &self.replica.partition;
+        // Outdated metadata may lack a pause, or name another target.
+        self.replica
+            .host
+            .controller
+            .confirm(CONFIRM_TIMEOUT)
+            .await?;
+        let appended = partition.log.segments().end_offset();
+        while partition.ends().high_watermark < appended && self.leads() {
+            sleep(BATCH_INTERVAL).await;
+        }
+        let ends = partition.ends();
+        let (mut end, mut window, mut progress) = (ends.high_watermark, 64_i64, None);
+        while progress.is_none() && end > ends.log_start {
+            let start = ends.log_start.max(end - window);
+            let mut next = start;
+            while next < end {
+                let chunk = self.read(next..end).await?;
+                (next, progress) = (chunk.end, chunk.progress()?.or(progress));
+            }
+            (end, window) = (start, window.saturating_mul(2));
+        }
+        *self.schedule.lock() = Schedule::resume(progress.unwrap_or_default(), None);
+        self.index().await?;
+        self.idle_at_ms.store(0, Ordering::Release);
+        Ok(())
+    }
+
+    /// Indexes the records up to the last stable offset, as far as the schedule has room.
+    async fn index(&self) -> Result<(), ApiError> {
+        let ends = self.replica.partition.ends();
+        self.schedule.lock().trim(ends.log_start);
+        loop {
+            let start = self.schedule.lock().end();
+            if start >= ends.stable {
+                return Ok(());
+            }
+            let chunk = self.read(start..ends.stable).await?;
+            let mut schedule = self.schedule.lock();
+            if !chunk.entries.iter().all(|entry| schedule.index(*entry)) {
+                return Ok(());
+            }
+            schedule.skip_to(chunk.end);
+            if self.is_paused
+                && self.is_loaded()
+                && let Some(progress) = chunk.progress()?
+            {
+                schedule.follow(progress);
+            }
+        }
+    }
+
+    /// Performs the next step, and returns whether there was one.
+    async fn work(&self, may_begin: bool, delivered: &AtomicU64) -> Result<bool, ApiError> {
+        let (host, indexed) = (&self.replica.host, self.index().await);
+        let now_ms = host.replicas.clock.agreed_ms();
+        let step = {
+            let mut schedule = self.schedule.lock();
+            if let Some(now_ms) =
+                now_ms.filter(|now| schedule.next_ms().is_none_or(|next| next > *now))
+            {
+                self.idle_at_ms.store(now_ms, Ordering::Release);
+            }
+            if self.is_paused {
+                return indexed.map(|()| false);
+            }
+            schedule.step(now_ms.filter(|_| may_begin))
+        };
+        match step {
+            None if now_ms.is_none() => return Err(ApiError::new(Reason::Timeout, NO_AGREED_TIME)),
+            None => return indexed.and(self.target_id()).map(|_| false),
+            Some(Step::AllocateProducer) => {
+                let (target, id) = (
+                    self.target_id()?,
+                    host.controller.allocate_producer_id().await?,
+                );
+                self.schedule.lock().set_producer(target, id);
+            }
+            Some(Step::Store(progress)) => {
+                self.store(&progress).await?;
+                self.schedule.lock().stored();
+            }
+            Some(Step::Send(pending, offsets)) => {
+                let count = offsets.len() as u64;
+                let is_delivered = count > 0 && self.send(pending, offsets).await?;
+                delivered.fetch_add(count * u64::from(is_delivered), Ordering::Relaxed);
+                self.schedule.lock().sent(is_delivered);
+                if !is_delivered || !self.schedule.lock().has_backlog() {
+                    sleep(BATCH_INTERVAL).await;
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    fn target_id(&self) -> Result<Bytes, ApiError> {
+        let Delayed { host, topic, .. } = &*self.replica;
+        let (name, partitions) = (
+            topic
+                .config
+                .load()
+                .delivery
+                .target
+                .clone()
+                .unwrap_or_default(),
+            topic.partition_count(),
+        );
+        Ok(id_bytes(
+            delivery_target(&host.replicas.metadata.table(), &name, partitions)?.id,
+        ))
+    }
+
+    async fn store(&self, progress: &pb::DeliveryProgress) -> Result<(), ApiError> {
+        let Delayed {
+            host, partition, ..
+        } = &*self.replica;
+        let batch = log::encode_progress(progress, host.replicas.clock.now_ms())?;
+        let (bytes, (sender, outcome)) = (batch.bytes().len() as u64, oneshot::channel());
+        let ticket = Ticket::for_broker(sender, host.budget.reserve(partition, bytes)?, bytes);
+        let rules = WriteOptions {
+            term: Some(self.term),
+            ..WriteOptions::default()
+        };
+        host.replicas.shards.submit(
+            partition.replica,
+            Work::Batch {
+                batch,
+                rules,
+                ticket,
+            },
+        );
+        outcome
+            .await
+            .map_err(|_| api_errors::draining())?
+            .map(drop)
+            .map_err(|error| *error)
+    }
+
+    /// Returns false if the batch must be planned again.
+    async fn send(
+        &self,
+        pending: pb::PendingDelivery,
+        offsets: Vec<i64>,
+    ) -> Result<bool, ApiError> {
+        let Delayed {
+            host, partition, ..
+        } = &*self.replica;
+        if self.target_id()? != pending.target_id {
+            return Ok(false);
+        }
+        let stamp = ProducerStamp {
+            id: pending.producer_id,
+            epoch: 0,
+            base_sequence: pending.sequence,
+        };
+        let now_ms = host.replicas.clock.now_ms();
+        let batch = self
+            .replica
+            .with_log(move |log| log::copy(log, &offsets, stamp, now_ms))
+            .await?;
+        let request = pb::AppendDeadLetters {
+            topic_id: pending.target_id,
+            partition: partition.number,
+            batch: batch.into_bytes(),
+        };
+        append_at_leader(host, request)
+            .await
+            .map_err(|error| ApiError {
+                message: format!("cannot write to the target: {}", error.message),
+                ..error
+            })
+    }
+
+    /// Deletes old segments without waiting records. The next call repeats a failed attempt.
+    async fn trim(&self) {
+        let replica = Arc::clone(&self.replica);
+        let needed = self.schedule.lock().update_start();
+        let trimmed = self.replica.with_log(move |_| {
+            let Delayed {
+                host,
+                topic,
+                partition,
+                ..
+            } = &*replica;
+            let age_ms = topic.config.load().delivery.delivered_retention_ms();
+            let expired = partition.log.local_retention_target(
+                &host.replicas.clock.ages(),
+                None,
+                Some(age_ms),
+            );
+            let (before, (reply, _)) = (expired.min(Some(needed)), oneshot::channel());
+            if before > Some(partition.ends().log_start) {
+                host.replicas.shards.submit(
+                    partition.replica,
+                    Work::Trim {
+                        replica: partition.replica,
+                        before,
+                        reply,
+                    },
+                );
+            }
+            Ok(())
+        });
+        let _ = trimmed.await;
+    }
+}

@@ -1,0 +1,203 @@
+//! Describes the waiting records, for clients, the health report and the metrics.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::future::join_all;
+use timberline_proto::internal::DelayStatusRequest;
+use timberline_proto::v1::{DelayPartition, DescribeDelaysResponse, ScheduledRecord};
+use timberline_state::delays::schedule::WAITING_MAX;
+use timberline_state::metadata::table::{Topic, id_bytes};
+
+use super::scheduler::Scheduler;
+use super::{Delayed, Delays};
+use crate::base::metrics::catalog::{DELAY_DELIVERED, DELAY_OVERDUE, DELAY_WAITING};
+use crate::base::metrics::text::Text;
+use crate::peer::calls;
+
+/// A longer wait of a due record, or for a transaction, is a problem.
+const LATE_MS: i64 = 10_000;
+/// A partition is reported as full before it rejects the usual batches.
+const ROOM_MIN: i64 = WAITING_MAX as i64 / 20;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Scheduler {
+    fn status(&self) -> DelayPartition {
+        let Delayed {
+            host,
+            partition,
+            problem,
+            ..
+        } = &*self.replica;
+        let (now_ms, room, problem) = (
+            host.replicas.clock.now_ms(),
+            self.room(),
+            problem.lock().clone(),
+        );
+        let mut status = DelayPartition {
+            partition: partition.number,
+            is_paused: Some(self.is_paused),
+            ..DelayPartition::default()
+        };
+        if !self.is_loaded() {
+            status.problem =
+                problem.unwrap_or_else(|| "the leader is still indexing the records".to_owned());
+            return status;
+        }
+        let (ends, schedule) = (partition.ends(), self.schedule.lock());
+        let idle_ms = self.idle_at_ms.load(Ordering::Acquire);
+        let is_blocked =
+            now_ms - self.blocked_since(ends.stable, ends.high_watermark, now_ms) > LATE_MS;
+        // A record cannot be late before it has arrived.
+        status.next_ms = schedule
+            .next_ms()
+            .map(|ms| idle_ms.max(if ms == 0 { self.started_ms } else { ms }));
+        status.overdue_ms = status.next_ms.map_or(0, |ms| (now_ms - ms).max(0));
+        // Records after an open transaction are not indexed.
+        let is_complete = ends.stable == ends.high_watermark || !is_blocked && schedule.count() > 0;
+        status.waiting = is_complete.then_some(schedule.count() as i64);
+        let overdue = format!("records have been due for {} s", status.overdue_ms / 1000);
+        status.problem = match (problem, schedule.last_invalid()) {
+            (Some(problem), _) => problem,
+            _ if status.overdue_ms > LATE_MS && self.is_paused => {
+                format!("delivery is paused, and {overdue}")
+            }
+            _ if status.overdue_ms > LATE_MS => overdue,
+            _ if is_blocked => format!(
+                "an open transaction holds back the records from offset {}",
+                ends.stable
+            ),
+            _ if room < ROOM_MIN => {
+                format!("it is at or near its limit of {WAITING_MAX} waiting records")
+            }
+            (_, Some(offset)) => format!(
+                "the record at offset {offset} is never delivered, because its time is invalid or it is too large"
+            ),
+            _ => String::new(),
+        };
+        status
+    }
+
+    /// When a transaction was first seen to hold the last stable offset where it is.
+    fn blocked_since(&self, stable: i64, high_watermark: i64, now_ms: i64) -> i64 {
+        let mut blocked = self.blocked.lock();
+        *blocked = blocked
+            .filter(|(offset, _)| *offset == stable)
+            .or((stable < high_watermark).then_some((stable, now_ms)));
+        blocked.map_or(now_ms, |(_, since_ms)| since_ms)
+    }
+}
+
+fn keep_first(records: &mut Vec<ScheduledRecord>, count: u32) {
+    records.sort_by_key(|at| {
+        (
+            at.deliver_at_ms.unwrap_or(i64::MAX),
+            at.partition,
+            at.offset,
+        )
+    });
+    records.truncate(count as usize);
+}
+
+impl Delays {
+    pub(super) fn problem_of(&self, replica: &Delayed) -> Option<String> {
+        let problem = match self.scheduler_of(&replica.partition) {
+            Some(scheduler) => Some(scheduler.status().problem).filter(|text| !text.is_empty()),
+            None => replica.problem.lock().clone(),
+        };
+        Some(format!(
+            "delayed delivery from {}/{}: {}",
+            replica.topic.name, replica.partition.number, problem?
+        ))
+    }
+
+    /// Describes the partitions of a delay topic that this broker leads.
+    pub(crate) fn local_status(&self, request: &DelayStatusRequest) -> DescribeDelaysResponse {
+        let mut response = DescribeDelaysResponse::default();
+        let topic = self.host.replicas.directory.by_id_bytes(&request.topic_id);
+        for partition in topic.map(|topic| topic.hosted()).unwrap_or_default() {
+            let Some(scheduler) = self.scheduler_of(&partition).filter(|at| at.leads()) else {
+                continue;
+            };
+            response.partitions.push(scheduler.status());
+            let first = scheduler
+                .schedule
+                .lock()
+                .first(request.max_records as usize);
+            response
+                .records
+                .extend(first.into_iter().map(|entry| ScheduledRecord {
+                    partition: partition.number,
+                    offset: entry.offset(),
+                    deliver_at_ms: entry.time_ms(),
+                }));
+            keep_first(&mut response.records, request.max_records);
+        }
+        response
+    }
+
+    /// Collects the status of a delay topic from its leaders.
+    pub(crate) async fn status(&self, topic: &Topic, max_records: u32) -> DescribeDelaysResponse {
+        let (topology, request) = (
+            &self.host.replicas.topology,
+            &DelayStatusRequest {
+                topic_id: id_bytes(topic.id),
+                max_records,
+            },
+        );
+        let numbers = 0..topic.partitions.len() as i32;
+        let leaders = BTreeSet::from_iter(
+            numbers
+                .clone()
+                .filter_map(|number| Some(topology.leader_of(topic.id, number)?.1)),
+        );
+        let calls = leaders.into_iter().map(|leader| async move {
+            match topology.peers().filter(|_| leader != topology.me()) {
+                Some(peers) => peers
+                    .call(leader, &calls::DELAY_STATUS, request, RESPONSE_TIMEOUT)
+                    .await
+                    .unwrap_or_default(),
+                None => self.local_status(request),
+            }
+        });
+        let (mut known, mut records) = (BTreeMap::new(), Vec::new());
+        for response in join_all(calls).await {
+            known.extend(response.partitions.into_iter().map(|at| (at.partition, at)));
+            records.extend(response.records);
+        }
+        keep_first(&mut records, max_records);
+        let unknown = |partition| DelayPartition {
+            partition,
+            problem: "no leader has responded".to_owned(),
+            ..DelayPartition::default()
+        };
+        let partitions = numbers
+            .map(|number| known.remove(&number).unwrap_or_else(|| unknown(number)))
+            .collect();
+        DescribeDelaysResponse {
+            partitions,
+            records,
+            ..DescribeDelaysResponse::default()
+        }
+    }
+
+    pub(crate) fn write_metrics(&self, text: &mut Text) {
+        let schedulers = Vec::from_iter(self.schedulers.lock().values().cloned());
+        let all = Vec::from_iter(schedulers.iter().map(|at| at.status()));
+        let Some(overdue_ms) = all.iter().map(|at| at.overdue_ms).max() else {
+            return;
+        };
+        let waiting: Option<i64> = all.iter().map(|at| at.waiting).sum();
+        if let Some(waiting) = waiting {
+            text.unlabeled(&DELAY_WAITING, waiting);
+        }
+        if waiting.is_some() || overdue_ms > 0 {
+            text.unlabeled(&DELAY_OVERDUE, overdue_ms as f64 / 1000.0);
+        }
+        text.unlabeled(
+            &DELAY_DELIVERED,
+            self.delivered_records.load(Ordering::Relaxed),
+        );
+    }
+}

@@ -1,0 +1,224 @@
+//! Does a producer's work for callers that have none: checks, partitioning, batching and safe retries.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::{BoxFuture, join_all};
+use prost::Message;
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::v1::{
+    FindDelayTopicRequest, ProduceOnceRequest, ProduceOnceResult, ProduceRecord,
+};
+
+use super::calls::produce_once::{check_delayed, check_record, choose_partition, validate};
+use super::calls::{delays, queues::named};
+use super::{MetadataRetry, Operation, Session};
+use crate::registry::Encoder;
+use crate::replication::partition::TopicHandle;
+
+/// Maximum size of the records in one call, which another broker may have to serve.
+const CALL_BYTES_MAX: usize = 3 << 20;
+const LEADER_WAIT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A record and its destination within a topic.
+pub struct OutgoingRecord {
+    /// The content.
+    pub record: ProduceRecord,
+    /// `None` selects a partition by the key.
+    pub partition: Option<i32>,
+    /// Whether the record goes to the topic's delay topic.
+    pub is_delayed: bool,
+}
+
+impl Session {
+    /// The cluster time, in Unix milliseconds.
+    pub fn now_ms(&self) -> i64 {
+        self.node.clock.now_ms()
+    }
+
+    /// The encoder for a schema that the caller may use.
+    pub fn schema_encoder(&self, id: i32) -> BoxFuture<'_, Result<Encoder, ApiError>> {
+        Box::pin(self.node.registry.encoder(id, Arc::new(self.clone())))
+    }
+
+    /// Writes records, and returns a result for each. After an error of the whole call, none is written.
+    pub fn write_records<'a>(
+        &'a self,
+        topic: &'a str,
+        records: Vec<OutgoingRecord>,
+    ) -> BoxFuture<'a, Result<Vec<ProduceOnceResult>, ApiError>> {
+        Box::pin(async move {
+            let topics = self.check_records(topic, &records).await?;
+            let mut results = vec![ProduceOnceResult::default(); records.len()];
+            let (mut groups, mut keyless) = (BTreeMap::<_, (Vec<_>, Vec<_>)>::new(), None);
+            for (
+                index,
+                OutgoingRecord {
+                    record,
+                    partition,
+                    is_delayed,
+                },
+            ) in records.into_iter().enumerate()
+            {
+                let choose = || choose_partition(&self.node.topology, &topics[0], &record);
+                // Records without a key share a batch.
+                let partition = partition.unwrap_or_else(|| {
+                    if record.key.is_some() {
+                        choose()
+                    } else {
+                        *keyless.get_or_insert_with(choose)
+                    }
+                });
+                let (indexes, records) = groups.entry((is_delayed, partition)).or_default();
+                indexes.push(index);
+                records.push(record);
+            }
+            let writes = groups
+                .into_iter()
+                .map(|((is_delayed, partition), (indexes, records))| {
+                    let topic = &topics[usize::from(is_delayed)].name;
+                    async move {
+                        indexes
+                            .into_iter()
+                            .zip(self.write_partition(topic, partition, records).await)
+                    }
+                });
+            for (index, result) in join_all(writes).await.into_iter().flatten() {
+                results[index] = result;
+            }
+            Ok(results)
+        })
+    }
+
+    /// Returns the topics for immediate and for delayed records.
+    async fn check_records(
+        &self,
+        name: &str,
+        records: &[OutgoingRecord],
+    ) -> Result<[Arc<TopicHandle>; 2], ApiError> {
+        let resolve = || {
+            let topic = self.topic(Operation::Write, Some(&named(name)))?;
+            records
+                .iter()
+                .filter_map(|at| at.partition)
+                .try_for_each(|number| topic.check_number(number))
+                .map(|()| topic)
+        };
+        let topic = MetadataRetry::default().run(self, resolve).await?;
+        let mut topics = [Arc::clone(&topic), topic];
+        if records.iter().any(|at| at.is_delayed) {
+            let found = delays::find(
+                self,
+                FindDelayTopicRequest {
+                    topic: name.to_owned(),
+                },
+            )
+            .await?;
+            topics[1] = self.topic(Operation::Write, Some(&named(&found.name)))?;
+        }
+        let targets = [self.target_of(&topics[0])?, self.target_of(&topics[1])?];
+        for (
+            index,
+            OutgoingRecord {
+                record, is_delayed, ..
+            },
+        ) in (0..).zip(records)
+        {
+            let kind = usize::from(*is_delayed);
+            self.check_outgoing(&topics[kind], record)
+                .map_err(|error| ApiError {
+                    message: format!("record {index}: {}", error.message),
+                    ..error
+                })?;
+            if let Some(target) = &targets[kind] {
+                check_delayed(&self.node, &topics[kind], target, (index, record))?;
+            }
+        }
+        let validated = targets[0].as_ref().unwrap_or(&topics[0]);
+        if validated.config.load().schemas.validates() {
+            let records = Vec::from_iter(records.iter().map(|at| at.record.clone()));
+            validate(&self.node, validated, &records).await?;
+        }
+        Ok(topics)
+    }
+
+    fn check_outgoing(&self, topic: &TopicHandle, record: &ProduceRecord) -> Result<(), ApiError> {
+        if record.encoded_len() > CALL_BYTES_MAX {
+            return Err(ApiError::new(
+                Reason::RecordTooLarge,
+                format!("it exceeds {CALL_BYTES_MAX} bytes"),
+            ));
+        }
+        if let Some(timestamp) = record.timestamp_ms {
+            let (config, now) = (topic.config.load(), self.now_ms());
+            let limit = if timestamp < now {
+                config.timestamp_before_ms
+            } else {
+                config.timestamp_after_ms
+            };
+            if timestamp < 0
+                || !config.log_append_time && limit.is_some_and(|ms| timestamp.abs_diff(now) > ms)
+            {
+                return Err(ApiError::invalid(
+                    "timestamp",
+                    "its timestamp is negative, or beyond the topic's message.timestamp limits",
+                ));
+            }
+        }
+        check_record(&self.node, topic, record)
+    }
+
+    /// After a failed call, the remaining records fail too, so that none overtakes another.
+    async fn write_partition(
+        &self,
+        topic: &str,
+        partition: i32,
+        records: Vec<ProduceRecord>,
+    ) -> Vec<ProduceOnceResult> {
+        let (mut results, began) = (Vec::<ProduceOnceResult>::new(), Instant::now());
+        while results.len() < records.len() {
+            let (rest, mut bytes) = (&records[results.len()..], 0);
+            let count = rest
+                .iter()
+                .take_while(|record| {
+                    bytes += record.encoded_len();
+                    bytes <= CALL_BYTES_MAX
+                })
+                .count();
+            let request = ProduceOnceRequest {
+                topic: Some(named(topic)),
+                partition: Some(partition),
+                records: rest[..count].to_vec(),
+                ..Default::default()
+            };
+            let error = match self.call(request).await {
+                Ok(response) => {
+                    results.extend(response.results);
+                    results.iter().find_map(|result| result.error.clone())
+                }
+                // As errors of the whole call, these mean that nothing was written.
+                Err(error)
+                    if matches!(error.reason, Some(Reason::NotLeader | Reason::NoLeader))
+                        && began.elapsed() < LEADER_WAIT =>
+                {
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                    None
+                }
+                Err(error) => Some(error.to_item()),
+            };
+            if error.is_some() {
+                results.resize(
+                    records.len(),
+                    ProduceOnceResult {
+                        partition,
+                        offset: 0,
+                        error,
+                    },
+                );
+            }
+        }
+        results
+    }
+}
