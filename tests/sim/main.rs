@@ -18,13 +18,14 @@
 //!
 //! Separate scenarios cover `metadata` and corruption at rest, lost and restored `disks`, jumping
 //! `clocks`, slow `links`, `transactions`, `compaction`, `tiering` with restore points, `queues`,
-//! and segment `reuse`. `twin` compares logs with and without a store.
+//! `delays`, and segment `reuse`. `twin` compares logs with and without a store.
 
 mod broker;
 mod checker;
 mod clients;
 mod clocks;
 mod compaction;
+mod delays;
 mod disks;
 mod faults;
 mod flusher;
