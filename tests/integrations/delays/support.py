@@ -1,0 +1,59 @@
+"""Brokers with the HTTP API."""
+
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+from tests.common.brokers import KAFKA
+from tests.common.processes import free_ports, wait_for
+from tests.integrations.registry.servers import RegistryCluster, call
+
+DELIVER_AT = "timberline-deliver-at"
+
+
+def now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def after(delay_ms: int) -> dict[str, str]:
+    return {DELIVER_AT: str(now_ms() + delay_ms)}
+
+
+class ApiCluster(RegistryCluster):
+    def __init__(self, directory: Path, size: int, settings: dict[str, object]) -> None:
+        super().__init__(directory, size, settings)
+        # Parallel workers must not choose the same ports.
+        worker, workers = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:]), int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+        while self.base_port // 50 % workers != worker:
+            self.base_port = free_ports()
+
+    def api_port(self, broker: int = 1) -> int:
+        return self.port(2, KAFKA) + broker
+
+    def launch(self, broker: int) -> None:
+        self.settings["kafka.rest_listen"] = f"127.0.0.1:{self.api_port(broker)}"
+        super().launch(broker)
+
+    def api(self, request: str, body: object = None, status: int = 200, broker: int = 1, **headers: str) -> Any:
+        method, path = request.split()
+        found, response = call(self.api_port(broker), method, path, body, **headers)
+        assert found == status, response
+        return response
+
+    def with_delays(self, topic: str, partitions: int = 1, config: dict[str, object] | None = None) -> None:
+        self.create_topic(topic, partitions, config or {})
+        self.command("delay", "enable", topic)
+
+    def post(self, target: str, *records: object, status: int = 200) -> Any:
+        return self.api(f"POST /topics/{target}", {"records": records}, status)
+
+    def values(self, topic: str) -> list[str]:
+        return [record["value"] for record in self.api(f"GET /topics/{topic}/partitions/0/records")["records"]]
+
+    def await_values(self, topic: str, *values: str) -> None:
+        wait_for(f"{values} in {topic}", lambda: len(self.values(topic)) >= len(values), 60)
+        assert self.values(topic) == list(values)
+
+    def await_waiting(self, topic: str, count: int) -> None:
+        wait_for(f"{count} waiting records", lambda: self.api(f"GET /topics/{topic}/delays")["waiting"] == count, 60)

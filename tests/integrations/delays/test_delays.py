@@ -1,0 +1,193 @@
+"""Delayed delivery with bad input, and with other features."""
+
+import json
+import time
+from pathlib import Path
+
+import pytest
+from confluent_kafka import KafkaError
+
+from tests.common.brokers import KAFKA
+from tests.common.processes import wait_for
+from tests.integrations.delays.support import DELIVER_AT, after, now_ms
+from tests.integrations.registry.clients import CONTENT, decoded, framed, producer, send
+
+DAY_MS = 86_400_000
+FAKETIME = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
+
+
+def test_bad_times_are_rejected_and_the_producer_continues(cluster):
+    cluster.with_delays("t")
+    client, now = producer(cluster), now_ms()
+    times = [None, "", "soon", "-1", f"{now}.5", now // 1000, now * 1000, "9" * 50, now - 2 * DAY_MS, now + 31 * DAY_MS]
+    for headers in [*({DELIVER_AT: at and str(at)} for at in times), {"timberline-delivery-progress": "1"}]:
+        assert send(client, "t-delayed", "bad", headers=headers)[0].code() == KafkaError.INVALID_RECORD, headers
+    assert send(client, "t-delayed", "plain") + send(client, "t-delayed", "past", headers=after(-5000)) == [None, None]
+    assert "in the past" in cluster.run("produce", "t", "--deliver-at", "2020-01-01T00:00Z").stderr
+    cluster.await_values("t", "plain", "past")
+
+
+def test_unsafe_settings_are_rejected(start):
+    cluster = start(1, {"cluster.bootstrap_level": 13})
+    cluster.create_topic("t", 1, {})
+    assert "feature level 14" in cluster.run("delay", "enable", "t").stderr
+    cluster.command("cluster", "level", "--raise", 14, "--yes")
+    assert "delay enable t" in cluster.run("produce", "t", "--delay", "1s").stderr
+    cluster.command("queue", "create", "t", "--delays")
+    for command, reason in [
+        ("topic config t-delayed --set cleanup.policy=compact", "is compacted"),
+        ("topic config t-delayed --set retention.bytes=1000", "retention.bytes"),
+        ("topic config t --set delivery.target=t-delayed", "target itself"),
+        ("topic create u -c delivery.target=u", "target itself"),
+        ("topic create u -c delivery.target=t -p 2", "needs 2"),
+        ("topic create u -c delivery.target=t -p 1", "already delivers"),
+        ("topic create u -c delivery.target=none", "does not exist"),
+        ("queue configure t --dead-letters t-delayed", "delayed delivery"),
+    ]:
+        assert reason in cluster.run(*command.split()).stderr
+
+
+def test_only_committed_and_valid_records_are_delivered(cluster):
+    cluster.register("t-value", "int")
+    cluster.with_delays("t", 1, CONTENT)
+    assert send(producer(cluster), "t-delayed", "unframed")[0].code() == KafkaError.INVALID_RECORD
+    client = producer(cluster, transactional_id="a")
+    client.init_transactions(60)
+    for number, end in ((1, client.abort_transaction), (2, client.commit_transaction)):
+        client.begin_transaction()
+        assert send(client, "t-delayed", framed(1, bytes([2 * number]))) == [None]
+        assert cluster.query("delay", "show", "t")["waiting"] is None
+        end(60)
+    cluster.run("produce", "t", "--encode", "--delay", "100ms", stdin="3")
+    cluster.await_waiting("t", 0)
+    assert decoded(cluster, "t") == [2, 3]
+
+
+def test_records_outlive_their_target_and_their_retention(start):
+    cluster = start(1, {"log.housekeeping_interval": "1s"})
+    cluster.create_topic("t", 1, {})
+    cluster.command("delay", "enable", "t", "--max-delay", "5s")
+    cluster.post("t", {"value": "kept", "delay": "4s", "timestamp_ms": 0})
+    cluster.command("topic", "delete", "t", "--yes")
+    assert "does not exist" in cluster.post("t-delayed", {}, status=422)["message"]
+    wait_for("the warning", lambda: "`t` does not exist" in cluster.run("cluster", "health").stdout)
+    time.sleep(5)
+    cluster.create_topic("t", 1, {})
+    cluster.await_values("t", "kept")
+    wait_for("the deletion", lambda: cluster.api("GET /topics/t-delayed/partitions/0/records")["log_start_offset"] > 0)
+
+
+def test_an_invalid_earlier_record_is_kept_and_reported(cluster):
+    cluster.command("topic", "create", "t", "old")
+    for value, at in (("bad", "soon"), ("good", str(now_ms()))):
+        send(producer(cluster), "old", value, headers={DELIVER_AT: at})
+    cluster.command("topic", "config", "old", "--set", "delivery.target=t")
+    cluster.await_values("t", "good")
+    assert "offset 0 is never delivered" in cluster.command("delay", "show", "t")
+    cluster.command("topic", "trim", "old", "--all", "--yes")
+    cluster.await_waiting("t", 0)
+
+
+def test_a_full_partition_rejects_records(cluster):
+    cluster.with_delays("t")
+    assert cluster.run("produce", "t", "--delay", "1h", stdin="\n" * 1_000_000).stdout == "1000000\n"
+    assert "limit of 1000000" in cluster.post("t", {"delay": "1h"}, status=422)["message"]
+    assert send(producer(cluster), "t-delayed", "more")[0].code() == KafkaError.INVALID_RECORD
+
+
+def test_keys_keep_their_partitions_when_the_target_grows(cluster):
+    cluster.with_delays("t")
+    cluster.command("topic", "add-partitions", "t", "--total", 5)
+    keys = "".join(f"{key}:\n" for key in range(20))
+    for flags in ([], ["--delay", "1ms"]):
+        assert cluster.run("produce", "t", "-K", ":", *flags, stdin=keys).stderr == ""
+    records = map(json.loads, cluster.command("consume", "t", "-n", 40, "-o", "jsonl").splitlines())
+    assert len({(record["key"], record["partition"]) for record in records}) == 20
+
+
+def half_delivered(cluster):
+    """Leaves a paused delay topic in which a delivered record lies between two waiting ones."""
+    cluster.with_delays("t")
+    cluster.post("t", {"value": "distant", "delay": "1h"}, {"value": "first", "delay": "1ms"})
+    cluster.await_values("t", "first")
+    cluster.command("delay", "pause", "t")
+    cluster.post("t", {"value": "second", "delay": "1ms"})
+
+
+def test_a_mirror_continues_where_its_source_has_paused(start):
+    source, target = start(), start()
+    half_delivered(source)
+    source.with_delays("running")
+    source.create_topic("fixed", 1, {"delivery.delay.ms": 2000})
+    source.post("fixed", {"value": "withheld"})
+    target.command("mirror", "--from", source.addresses(KAFKA), "--until-end")
+    assert target.query("delay", "show", "running")["paused"]
+    target.await_waiting("t", 2)
+    target.command("delay", "resume", "t")
+    target.await_values("t", "first", "second")
+    target.await_values("fixed", "withheld")
+
+
+def test_a_restore_continues_from_its_point(start, tmp_path):
+    cluster = start(1, {"tier.url": tmp_path, "backup.pause_max": "1s"})
+    half_delivered(cluster)
+    cluster.with_delays("running")
+    wait_for("a restore point", lambda: cluster.run("backup", "create").returncode == 0)
+    point = cluster.query("backup", "list")["points"][-1]["number"]
+    cluster.command("topic", "restore", "running-delayed", "--as", "copy", "--wait")
+    assert cluster.query("delay", "show", "copy")["paused"]
+    cluster.command("topic", "delete", "running-delayed", "--yes")
+    assert "only a restored" in cluster.post("running", {"delay": "1s"}, status=422)["message"]
+    cluster.command("delay", "enable", "running")
+    assert [cluster.query("delay", verb, "running")["delay_topic"] for verb in ("pause", "resume", "pause")] == 3 * ["running-delayed"]
+    cluster.command("delay", "resume", "copy")
+    cluster.command("delay", "pause", "running")
+    assert "copy, running-delayed" in cluster.run("delay", "resume", "running").stderr
+    cluster.command("cluster", "rollback", "--at", point, "--yes")
+    cluster.command("delay", "resume", "t")
+    cluster.await_values("t", "first", "second")
+    cluster.await_waiting("t", 1)
+
+
+def test_a_delay_by_topic_is_neither_lag_nor_age(start):
+    cluster = start(1, {"log.housekeeping_interval": "1s"})
+    cluster.create_topic("t", 1, {"delivery.delay.ms": DAY_MS, "retention.ms": 1})
+    cluster.command("queue", "create", "t")
+    cluster.post("t", {"value": "a", "timestamp_ms": 0})
+    cluster.command("group", "seek", "g", "--topic", "t", "--to", "beginning")
+    assert cluster.api("POST /queues/t/receive", {"wait_ms": 2500})["records"] == cluster.values("t") == []
+    assert [cluster.query(*command)["partitions"][0]["lag"] for command in (["group", "describe", "g"], ["queue", "describe", "t"])] == [0, 0]
+    assert "1 delayed record" in cluster.run("group", "explain", "g").stdout
+    assert "could be deleted" in cluster.run("topic", "config", "t", "--reset", "delivery.delay.ms").stderr
+    cluster.command("topic", "config", "t", "--set", "delivery.delay.ms=1", "--set", "retention.ms=-1")
+    assert cluster.api("POST /queues/t/receive", {"wait_ms": 20_000})["records"][0]["value"] == "a"
+    assert cluster.query("group", "describe", "g")["partitions"][0]["lag"] == 1
+
+
+def test_evicted_records_are_withheld(start, tmp_path):
+    cluster = start(1, {"tier.url": tmp_path, "log.housekeeping_interval": "1s"})
+    cluster.create_topic("t", 1, {"remote.storage.enable": "true", "segment.bytes": 1 << 20, "local.retention.bytes": 0})
+    cluster.post("t", {"value": "old"})
+    time.sleep(5)
+    between = now_ms() - 4900
+    cluster.post("t", {"value": "new"})
+    cluster.post("t", *[{"value": "x" * 600_000}] * 4)
+    cluster.await_uploads("t")
+    cluster.command("topic", "config", "t", "--set", f"delivery.delay.ms={now_ms() - between}")
+    cluster.await_values("t", "old")
+
+
+@pytest.mark.skipif(not FAKETIME, reason="libfaketime is not installed")
+def test_a_leader_with_a_fast_clock_delivers_nothing_early(start):
+    cluster = start(3)
+    cluster.with_delays("t", 1, {"delivery.delay.ms": 100})
+    cluster.post("t", {"value": "distant", "delay": "1h"})
+    cluster.kill(3)
+    cluster.variables = {"LD_PRELOAD": str(FAKETIME), "FAKETIME": "+2d", "DONT_FAKE_MONOTONIC": "1"}
+    cluster.launch(3)
+    cluster.variables = {}
+    for topic in ("t", "t-delayed"):
+        wait_for("the transfer", lambda topic=topic: cluster.run("partition", "transfer-leader", topic, 0, "--to", 3).returncode == 0, 30)
+    cluster.post("t", {"value": "soon", "delay": "500ms"})
+    cluster.await_values("t", "soon")
+    wait_for("the warning", lambda: "clock" in cluster.run("cluster", "health").stdout)

@@ -1,0 +1,158 @@
+"""The HTTP API. EXAMPLES sets the number of generated requests for each operation."""
+
+import base64
+import json
+import os
+import re
+import resource
+import socket
+import ssl
+import subprocess
+import sys
+from contextlib import ExitStack, closing
+from http.client import HTTPSConnection
+from pathlib import Path
+from selectors import EVENT_READ, DefaultSelector
+
+from tests.common.brokers import HTTP
+from tests.common.processes import ROOT, environment, http_get, wait_for
+from tests.integrations.delays.support import DELIVER_AT, now_ms
+from tests.integrations.registry.clients import decoded, producer, read, send
+from tests.integrations.registry.servers import record
+
+
+def v2(kind):
+    return {"Content-Type": f"application/vnd.kafka.{kind}.v2+json"}
+
+
+def test_the_manuals_example_works(cluster):
+    script = re.search(r"```sh\n(.*?)```", (ROOT / "docs/http-api.md").read_text(), re.DOTALL)[1].replace("7076", str(cluster.api_port()))
+    began = now_ms()
+    *_, job, acknowledged = map(json.loads, subprocess.check_output(["sh", "-ec", script], env=environment({})).splitlines())
+    assert job["records"][0]["value"] == "hello"
+    assert job["records"][0]["timestamp_ms"] >= began + 10_000
+    assert acknowledged["results"][0]["error"] is None
+    assert cluster.query("queue", "describe", "jobs")["lag"] == 0
+
+
+def test_each_format_reaches_a_kafka_client(cluster):
+    cluster.create_topic("t", 1, {})
+    cluster.post("t", {"key": {"a b": ["ü", 1]}, "value": "ü\n", "headers": [{"key": "h", "value": "1"}]}, {"value_base64": "/w=="})
+    cluster.api("POST /topics/t", {"records": [{"key": "k", "value": 2**70}]}, **v2("json"))
+    written = cluster.api("POST /topics/t/partitions/0", {"records": [{"key": "AA==", "value": None}]}, **v2("binary"))
+    assert written["offsets"] == [{"partition": 0, "offset": 3, "error_code": None, "error": None}]
+    expected = [('{"a b":["ü",1]}'.encode(), "ü\n".encode()), (None, b"\xff"), (b'"k"', str(2**70).encode()), (b"\0", None)]
+    records = cluster.api("GET /topics/t/partitions/0/records")["records"]
+    assert records == [json.loads(line) for line in cluster.command("consume", "t", "-e", "-o", "jsonl").splitlines()]
+    cluster.post("t", *records)
+    assert [(message.key(), message.value()) for message in read(cluster, "t")] == 2 * expected
+
+
+def test_records_are_encoded_with_schemas(cluster):
+    for kind, schema in [
+        ("avro", json.dumps(record("R", n="int"))),
+        ("protobuf", 'syntax = "proto3"; message R { int32 n = 1; }'),
+        ("jsonschema", '{"properties": {"n": {"type": "integer"}}}'),
+    ]:
+        cluster.create_topic(kind, 1, {})
+        request, valid = f"POST /topics/{kind}", {"value": {"n": 1}}
+        known = {"value_schema_id": cluster.api(request, {"value_schema": schema, "records": [valid]}, **v2(kind))["value_schema_id"]}
+        cluster.api(request, known | {"records": [valid]}, **v2(kind))
+        assert "record 1" in cluster.api(request, known | {"records": [valid, {"value": {"n": "x"}}]}, 422, **v2(kind))["message"]
+        assert cluster.api(request, {"records": [valid]}, 422, **v2(kind))["error_code"] == 42202
+        assert decoded(cluster, kind) == [{"n": 1}] * 2
+    assert "type" in cluster.api(request, known | {"records": [valid]}, 422, **v2("avro"))["message"]
+
+
+def test_one_invalid_record_fails_the_request(cluster):
+    cluster.with_delays("t")
+    for flawed in [{"delay": 10}, {"delay": "10M"}, {"dealy": "1s"}, {"deliver_at": now_ms() // 1000}, {"deliver_at": "2099-01-01T00:00:00"}, []]:
+        cluster.post("t", {"value": "valid"}, flawed, status=422)
+    cluster.post("t", {"value": "valid"}, {"partition": 1}, status=404)
+    cluster.post("t", {"value": "valid"}, {"value": "x" * (2 << 20)}, status=413)
+    cluster.api("POST /topics/t", {"records": [{}]}, 403, Origin="http://localhost")
+    assert "/queues/" in cluster.api("POST /consumers/g", {}, 404)["message"]
+    assert "1577872800000" in cluster.post("t?deliver_at=2020-01-01T12:00:00+02:00", {}, status=422)["message"]
+    own = now_ms() + 3_600_000
+    assert cluster.post("t?delay=1ms", {"headers": [{"key": DELIVER_AT, "value": str(own)}]})["offsets"][0]["deliver_at"] == own
+    cluster.api("PUT /queues/q", {"dead_letters": "a b"}, 422)
+    assert cluster.api("GET /topics") == ["t", "t-delayed"]
+    assert cluster.values("t") == []
+
+
+def test_any_broker_serves_a_job(start):
+    cluster = start(3)
+    assert [cluster.api("PUT /queues/q", {"dead_letters": "dead"}, broker=broker)["created"] for broker in (2, 3)] == [True, False]
+    cluster.post("q", {"value": "job"})
+    for broker, outcome in enumerate([{"action": "release", "delay": "10ms"}] * 2 + [{"action": "reject", "reason": "no"}], 1):
+        [job] = cluster.api("POST /queues/q/receive", {"wait_ms": 20_000}, broker=broker)["records"]
+        assert job["attempt"] == broker
+        for fields in ({"action": "renew"}, outcome):
+            cluster.api("POST /queues/q/acknowledge", {"records": [{"receipt": job["receipt"], **fields}]}, broker=broker % 3 + 1)
+        cluster.api("POST /topics/dead", {"records": [{"value": "x" * 900_000}] * 6}, broker=broker)
+    cluster.api("POST /queues/q/acknowledge", {"records": [{"receipt": job["receipt"]}]}, 409)
+    cluster.kill(2, 3)
+    assert cluster.post("q", {}, status=503)["offsets"][0]["error"]
+
+
+def test_logins_and_acls_apply(cluster, tmp_path):
+    cluster.with_delays("t")
+    for user, topics in {"both": ["t", "t-delayed"], "target": ["t"], "source": ["t-delayed"]}.items():
+        cluster.run("user", "create", user, "--password-stdin", stdin="pencil")
+        cluster.command("acl", "add", user, "write", *(f"topic:{name}" for name in topics))
+    cluster.stop(1)
+    certificate, key = tmp_path / "broker.pem", tmp_path / "broker.key"
+    options = "-x509 -newkey rsa:2048 -nodes -subj /CN=broker -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:false"
+    subprocess.run(["openssl", "req", *options.split(), "-out", certificate, "-keyout", key], check=True)
+    cluster.settings |= {"tls.certificate_file": certificate, "tls.key_file": key, "tls.kafka": "optional", "tls.client_certificates": "false"}
+    cluster.settings |= {"access.mode": "enforce", "access.super_users": "admin"}
+    cluster.launch(1)
+    wait_for("the restart", lambda: cluster.check_running() or http_get(cluster.port(1, HTTP), "/readyz"))
+    cluster.post("t", {}, status=401)
+    for user, status in (("both", 200), ("target", 403), ("source", 403)):
+        login = {"Authorization": "Basic " + base64.b64encode(f"{user}:pencil".encode()).decode()}
+        expected = {f"POST /topics/{topic}?delay=1s": status for topic in ("t", "t-delayed")}
+        expected |= dict.fromkeys(["GET /topics/t/partitions/0/records", "PUT /queues/t", "POST /queues/t/receive"], 403)
+        for request, code in expected.items():
+            with closing(HTTPSConnection("127.0.0.1", cluster.api_port(), context=ssl.create_default_context(cafile=certificate))) as client:
+                client.request(*request.split(), '{"records": [{}]}' if "delay=" in request else None, login)
+                assert client.getresponse().status == code, (user, request)
+        sasl = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "SCRAM-SHA-256", "sasl.username": user, "sasl.password": "pencil"}
+        if user != "target":
+            assert (send(producer(cluster, **sasl), "t-delayed", "a")[0] is None) == (status == 200)
+
+
+def test_large_bodies_and_many_polls_are_refused(cluster):
+    cluster.create_topic("t", 1, {})
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+    with ExitStack() as stack, DefaultSelector() as polls:
+
+        def begin(request, length=0):
+            connection = stack.enter_context(socket.create_connection(("127.0.0.1", cluster.api_port()), 60))
+            connection.sendall(f"{request} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n".encode())
+            return connection
+
+        slow = begin("POST /topics/t", 10)
+        assert b" 413 " in begin("POST /topics/t", 1 << 40).recv(100)
+        for _ in range(1100):
+            polls.register(begin("GET /topics/t/partitions/0/records?offset=0&wait_ms=20000"), EVENT_READ)
+        assert b" 429 " in polls.select(60)[0][0].fileobj.recv(100)
+        assert http_get(cluster.port(1, HTTP), "/livez") == "ok\n"
+        cluster.post("t", {})
+        assert b" 408 " in slow.recv(100)
+
+
+def test_the_server_matches_its_description(cluster, tmp_path):
+    cluster.api("PUT /queues/jobs", {"delays": True})
+    cluster.post("jobs", {"value": "a"}, {"value_base64": "/w=="}, {"delay": "1h"})
+    description = cluster.api("GET /openapi.json")
+    # Generated polls would take most of the time.
+    (tmp_path / "openapi.json").write_text(json.dumps(description).replace('"maximum": 20000', '"maximum": 20'))
+    (tmp_path / "schemathesis.toml").write_text('[parameters]\n"path.topic" = "jobs"\n"path.queue" = "jobs"\n')
+    examples = int(os.environ.get("EXAMPLES", "100"))
+    checks = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance,unsupported_method"
+    options = {"url": f"http://127.0.0.1:{cluster.api_port()}", "checks": checks, "max-examples": examples, "seed": 1, "request-timeout": 30}
+    options |= {"phases": "examples,coverage,fuzzing"} if examples > 10 else {"phases": "fuzzing", "mode": "positive"}
+    command = [Path(sys.executable).with_name("schemathesis"), "run", "openapi.json", "--suppress-health-check=all"]
+    subprocess.run([*command, *(f"--{name}={value}" for name, value in options.items())], cwd=tmp_path, env=environment({}), check=True)
