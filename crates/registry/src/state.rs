@@ -237,6 +237,17 @@ impl State {
             .collect()
     }
 
+    /// Reserves IDs that records may have, although their schemas are gone. An unfinished import
+    /// must not count them as its own.
+    pub(crate) fn retire(&self, id: i32) -> Vec<Record> {
+        let mut records = self.reserve(id);
+        if self.mode(None) == IMPORT {
+            let mode = json!({"mode": IMPORT, "usedId": id.max(self.highest_before_import), "keptId": self.kept_before_import});
+            records.extend(self.records(&Key::Mode(None), Some(mode)));
+        }
+        records
+    }
+
     /// The record that keeps the IDs up to this one, and all assigned ones, from being assigned.
     pub(crate) fn reserve(&self, id: i32) -> Vec<Record> {
         self.records(
@@ -253,13 +264,9 @@ impl State {
         let cleared = self.cleared.iter().take(DELETED_MAX);
         let mut records = Vec::from_iter(cleared.flat_map(|key| self.records(key, None)));
         if !is_kept || lost > 0 {
-            records.extend(self.reserve(self.highest_id.saturating_add(lost)));
+            records.extend(self.retire(self.highest_id.saturating_add(lost)));
         }
-        if lost > 0 && self.mode(None) == IMPORT {
-            // The lost history may have ended the import, and assigned other IDs.
-            let mode = json!({"mode": IMPORT, "usedId": self.highest_id.saturating_add(lost), "keptId": self.kept_before_import});
-            records.extend(self.records(&Key::Mode(None), Some(mode)));
-        }
+
         records
     }
 

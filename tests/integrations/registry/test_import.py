@@ -117,3 +117,13 @@ def test_an_unfinished_import_meets_no_other_ids(start):
     for _ in range(2):
         assert "--reuse-ids" in target.run("registry", "import", source.urls()).stderr
         target.rest("PUT", "/config", {"compatibility": "FULL"})
+
+
+def test_an_id_that_was_imported_and_deleted_is_not_reused(start):
+    source, target = start(), start()
+    source.register("a", "int")
+    target.rest("PUT", "/mode", {"mode": "IMPORT"})
+    target.register("b", "long", id=1)
+    target.rest("DELETE", "/subjects/b")
+    target.rest("DELETE", "/subjects/b?permanent=true")
+    assert "--reuse-ids" in target.run("registry", "import", source.urls()).stderr

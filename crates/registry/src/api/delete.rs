@@ -96,7 +96,10 @@ impl Call<'_> {
             );
         }
         if is_permanent {
-            records = self.state.reserve(0);
+            let ids = numbers
+                .iter()
+                .filter_map(|number| Some(self.state.version(subject, *number)?.id));
+            records = self.state.retire(ids.max().unwrap_or(0));
             records.extend(numbers.iter().flat_map(|number| {
                 self.state
                     .records(&Key::Schema(subject.to_owned(), *number), None)

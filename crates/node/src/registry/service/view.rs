@@ -134,17 +134,17 @@ mod tests {
     #[test]
     fn ids_are_skipped_once_after_an_unclean_recovery() {
         let mut view = View::empty(Some(Uuid::max()));
-        assert_eq!(view.reservation(), []);
+        assert_eq!(view.reservation(0), []);
         view.position.term = TERM_STRIDE;
         let mut builder = timberline_record::BatchBuilder::with_options(Default::default());
-        for Record { key, value } in view.reservation() {
+        for Record { key, value } in view.reservation(0) {
             builder
                 .append(0, Some(&key), value.as_deref(), &[])
                 .unwrap();
         }
         view.extend(&builder.build(None).unwrap()).unwrap();
         assert_eq!(
-            (view.position.next_offset, view.reservation()),
+            (view.position.next_offset, view.reservation(0)),
             (1, Vec::new())
         );
     }
