@@ -33,7 +33,7 @@ const PORT_CHECK_AFTER: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub(crate) struct ClientArgs {
     /// The name of the profile in use.
-    profile: Option<String>,
+    pub(crate) profile: Option<String>,
     /// Whether a flag sets the address or the identity.
     has_overrides: bool,
     pub(crate) bootstrap: String,

@@ -19,13 +19,9 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'
 #[derive(Debug, Args)]
 pub(crate) struct RegistryUrl {
     /// Use this registry instead of the cluster's. The URL may have USER:PASSWORD@; a bearer token
-    /// is read from TIMBERLINE_REGISTRY_TOKEN, and CA certificates from SSL_CERT_FILE.
-    #[arg(
-        long,
-        value_name = "URL",
-        env = "TIMBERLINE_REGISTRY_URL",
-        hide_env_values = true
-    )]
+    /// is read from TIMBERLINE_REGISTRY_TOKEN, and CA certificates from SSL_CERT_FILE. Without a
+    /// profile, the default is TIMBERLINE_REGISTRY_URL.
+    #[arg(long, value_name = "URL")]
     registry_url: Option<String>,
 }
 
@@ -36,7 +32,13 @@ impl RegistryUrl {
         args: &ClientArgs,
         client: Option<&Client>,
     ) -> Result<Api, Failure> {
-        match (&self.registry_url, client) {
+        let variable = crate::connect::variable("TIMBERLINE_REGISTRY_URL");
+        if let (None, Some(_), Some(profile)) = (&self.registry_url, &variable, &args.profile) {
+            return Err(Failure::usage(format!(
+                "both TIMBERLINE_REGISTRY_URL and profile {profile} name a registry; unset the variable, or use --registry-url"
+            )));
+        }
+        match (self.registry_url.as_ref().or(variable.as_ref()), client) {
             (Some(url), _) => Api::at(url, args.request_timeout),
             (None, Some(client)) => Ok(Api::Cluster(client.admin())),
             (None, None) => Ok(Api::Cluster(args.connect().await?.admin())),

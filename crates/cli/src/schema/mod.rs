@@ -320,14 +320,16 @@ async fn check(args: &SubmitArgs) -> Result<(), Failure> {
 async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
     let (api, output) = args.common.open().await?;
     if !args.yes {
+        let how = if args.permanent { "permanently " } else { "" };
+        let what = args.version.map_or("", |_| " a version");
+        let place = match &api {
+            Api::Outside(_, url) => format!(" at {}", url.origin().ascii_serialization()),
+            Api::Cluster(_) => String::new(),
+        };
         confirm(
             "subject",
             &args.subject,
-            if args.version.is_some() {
-                "delete a version"
-            } else {
-                "delete"
-            },
+            &format!("{how}delete{what}{place}"),
         )?;
     }
     let path = args.version.map_or_else(
