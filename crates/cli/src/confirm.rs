@@ -2,6 +2,8 @@
 
 use std::io::{self, IsTerminal, Write};
 
+use timberline_client::Admin;
+
 use crate::failure::Failure;
 
 /// Prompts for a name on standard error and reads it from standard input, which need not be a
@@ -25,5 +27,25 @@ pub(crate) fn confirm(noun: &str, name: &str, action: &str) -> Result<(), Failur
         Ok(_) => Err(Failure::failed(format!(
             "the input does not match the {noun}; nothing was changed"
         ))),
+    }
+}
+
+/// Like [`confirm`], but also fails if one of the topics is replaced during the prompt.
+pub(crate) async fn confirm_for(
+    admin: &Admin,
+    topics: &[String],
+    (noun, name): (&str, &str),
+    action: &str,
+) -> Result<(), Failure> {
+    let before = admin.list_topics(true).await?;
+    confirm(noun, name, action)?;
+    let after = admin.list_topics(true).await?;
+    let mut named = after.iter().filter(|topic| topics.contains(&topic.name));
+    match named.find(|topic| before.iter().all(|old| old.topic_id != topic.topic_id)) {
+        Some(topic) => Err(Failure::failed(format!(
+            "{} was created again during the prompt; nothing was changed",
+            topic.name
+        ))),
+        None => Ok(()),
     }
 }

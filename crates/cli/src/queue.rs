@@ -26,7 +26,7 @@ pub(crate) use self::command::supervise;
 pub(crate) use self::settings::warn_of_ordered_queues;
 use crate::backup::positions;
 use crate::complete::{queues, topics};
-use crate::confirm::confirm;
+use crate::confirm::confirm_for;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::group::print_reset;
@@ -205,6 +205,12 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
     };
     let described = admin.describe_queue(&args.queue).await;
     let is_new = described.is_err_and(|error| error.reason() == Some(Reason::UnknownGroup));
+    if is_new && args.dry_run && admin.describe_group(&args.queue, false).await.is_ok() {
+        return Err(Failure::failed(format!(
+            "`{}` is a consumer group, not a queue",
+            args.queue
+        )));
+    }
     let outcomes = admin.reset_queue(&args.queue, &targets, args.dry_run).await;
     let outcomes = outcomes.map_err(failure)?;
     if is_new {
@@ -226,8 +232,24 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
         let explicit = entries.filter(|entry| entry.source == ConfigSource::Topic);
         settings.extend(explicit.map(|entry| ConfigChange::reset(entry.key)));
     }
+    let partitions = admin
+        .describe_queue(queue)
+        .await
+        .map(|found| found.partitions);
+    let topics = Vec::from_iter(partitions.iter().flatten().map(|at| at.topic.clone()));
+    let is_unread = partitions.is_ok()
+        && args
+            .topic
+            .as_ref()
+            .is_some_and(|name| !topics.contains(name));
     if !args.yes {
-        confirm("queue", queue, "forget which of its records are finished")?;
+        confirm_for(
+            &admin,
+            &topics,
+            ("queue", queue),
+            "forget which of its records are finished",
+        )
+        .await?;
     }
     let existed = match admin.delete_queue(queue, args.topic.as_slice()).await {
         // Settings may precede a queue, and outlive one that a Kafka client deleted.
@@ -237,8 +259,9 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     if !settings.is_empty() {
         admin.alter_queue_config(queue, &settings).await?;
     }
-    let value = json!({"queue": queue, "topic": args.topic, "deleted": true});
+    let value = json!({"queue": queue, "topic": args.topic, "deleted": !is_unread});
     print(args.common.output, &value, || match &args.topic {
+        Some(topic) if is_unread => format!("queue {queue} has no progress in {topic}\n"),
         Some(topic) => format!("deleted the progress of queue {queue} in {topic}\n"),
         None if existed => format!("deleted queue {queue}\n"),
         None => format!("deleted the settings for {queue}; there was no such queue\n"),

@@ -13,7 +13,7 @@ use timberline_client::{
 
 use super::{failure, warn};
 use crate::complete::{queues, topics};
-use crate::confirm::confirm;
+use crate::confirm::confirm_for;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, print, printable};
@@ -397,11 +397,13 @@ pub(super) async fn discard(args: DiscardArgs) -> Result<(), Failure> {
         false => (RecordAction::Discard, "discarded"),
     };
     if !args.yes && !args.dead_letter {
-        confirm(
-            "queue",
-            queue,
+        confirm_for(
+            &admin,
+            std::slice::from_ref(&at.topic),
+            ("queue", queue),
             "finish these records without processing them",
-        )?;
+        )
+        .await?;
     }
     outcome
         .apply(&admin, queue, (&at, &args.offsets), action, args.force)

@@ -5,7 +5,7 @@ use std::io::{Write, stderr};
 use serde_json::{Value, json};
 use timberline_client::Admin;
 
-use crate::confirm::confirm;
+use crate::confirm::confirm_for;
 use crate::failure::Failure;
 use crate::output::{Format, print, printable};
 use crate::values::count;
@@ -83,10 +83,14 @@ pub(super) async fn for_each(
 }
 
 /// Asks for the name of one topic, or lists several and asks for their number.
-fn ask(names: &[String], action: &str) -> Result<(), Failure> {
+pub(super) async fn confirm_all(
+    admin: &Admin,
+    names: &[String],
+    action: &str,
+) -> Result<(), Failure> {
     match names {
         [] => Ok(()),
-        [name] => confirm("topic's name", name, action),
+        [name] => confirm_for(admin, names, ("topic's name", name), action).await,
         _ => {
             let _ = writeln!(
                 stderr(),
@@ -94,26 +98,13 @@ fn ask(names: &[String], action: &str) -> Result<(), Failure> {
                 count(names.len(), "topic"),
                 printable(&names.join(", "))
             );
-            confirm("number of topics", &names.len().to_string(), action)
+            confirm_for(
+                admin,
+                names,
+                ("number of topics", &names.len().to_string()),
+                action,
+            )
+            .await
         }
-    }
-}
-
-/// Prompts, and fails if one of the topics is replaced meanwhile.
-pub(super) async fn confirm_all(
-    admin: &Admin,
-    names: &[String],
-    action: &str,
-) -> Result<(), Failure> {
-    let before = admin.list_topics(true).await?;
-    ask(names, action)?;
-    let after = admin.list_topics(true).await?;
-    let mut named = after.iter().filter(|topic| names.contains(&topic.name));
-    match named.find(|topic| before.iter().all(|old| old.topic_id != topic.topic_id)) {
-        Some(topic) => Err(Failure::failed(format!(
-            "{} was created again during the prompt; nothing was changed",
-            topic.name
-        ))),
-        None => Ok(()),
     }
 }

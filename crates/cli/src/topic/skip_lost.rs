@@ -8,7 +8,7 @@ use serde_json::json;
 use timberline_client::{Admin, TierReport};
 
 use crate::complete::topics;
-use crate::confirm::confirm;
+use crate::confirm::confirm_for;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, print};
@@ -101,7 +101,13 @@ pub(super) async fn run(args: SkipLostArgs) -> Result<(), Failure> {
     if !args.dry_run && !lost.is_empty() {
         if !args.yes {
             eprint!("{}", table(&lost, "LOST"));
-            confirm("topic's name", topic, "permanently give up these records")?;
+            confirm_for(
+                &admin,
+                &[topic.to_owned()],
+                ("topic's name", topic),
+                "permanently give up these records",
+            )
+            .await?;
         }
         for (partition, offsets) in std::mem::take(&mut lost) {
             let skipped = admin.skip_lost_records(topic, partition, offsets).await?;

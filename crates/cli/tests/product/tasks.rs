@@ -1,8 +1,11 @@
 //! The everyday tasks that users know from rpk and kcat.
 
+use std::io::{Read, Write};
+use std::process::Stdio;
+
 use serde_json::json;
 
-use crate::harness::{Broker, CommandOutput};
+use crate::harness::{Broker, CommandOutput, finish, spawn};
 
 fn run(broker: &Broker, line: &str, input: &str) -> CommandOutput {
     broker.run_with(&Vec::from_iter(line.split(' ')), input)
@@ -171,4 +174,33 @@ fn numbers_are_decoded() {
     );
     let exported = sorted(&broker, "consume t -e -o jsonl --value-as hex");
     run(&broker, "produce t --format json", &exported).fails(1, &["decoded"]);
+}
+
+#[test]
+fn a_prompt_does_not_apply_to_a_replaced_topic() {
+    let broker = Broker::start();
+    let create = || {
+        for line in [
+            "topic delete q --if-exists --yes",
+            "queue create q --dead-letters dead",
+            "produce q",
+        ] {
+            run(&broker, line, "job").ok();
+        }
+    };
+    create();
+    for line in [
+        "topic delete q",
+        "topic trim q --all",
+        "queue discard q --offset 0",
+        "queue delete q",
+    ] {
+        let mut command = broker.command(line.split(' '));
+        command.stdin(Stdio::piped());
+        let mut child = spawn(command);
+        child.stderr.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        create();
+        child.stdin.take().unwrap().write_all(b"q\n").unwrap();
+        assert!(finish(child).err.contains("q was created again"), "{line}");
+    }
 }

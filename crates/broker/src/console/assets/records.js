@@ -210,6 +210,7 @@ export function browser(data, context) {
     const offset = context.query.get("offset");
     const linked = records.find((row) => (context.query.has("next") ? row.state !== "aborted" : String(row.offset) === offset));
     if (linked) openRecord(topic, linked, form.formats(), context);
+    else if (context.query.has("next")) status.append(" This page has no record that the group can read.");
     else if (records.length > 0) show(status, h("b", { class: "bad" }, `The linked record at offset ${offset} was not found.`));
   });
   // Only narrow screens hide the options.
