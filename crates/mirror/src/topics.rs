@@ -89,7 +89,9 @@ impl Mirror {
                 };
             }
         }
-        if self.settings_fetched_at.elapsed() >= SETTINGS_INTERVAL {
+        // A later run would not apply the last changes.
+        let is_stopping = self.stop.load(std::sync::atomic::Ordering::Relaxed);
+        if is_stopping || self.settings_fetched_at.elapsed() >= SETTINGS_INTERVAL {
             self.sync_settings(view).await?;
             self.settings_fetched_at = Instant::now();
         }
