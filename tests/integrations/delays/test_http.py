@@ -82,7 +82,7 @@ def test_one_invalid_record_fails_the_request(cluster):
 
 def test_any_broker_serves_a_job(start):
     cluster = start(3)
-    assert [cluster.api("PUT /queues/q", {"dead_letters": "dead"}, broker=broker)["created"] for broker in (2, 3)] == [True, False]
+    assert [cluster.api("PUT /queues/q", {"dead_letters": "dead"}, broker=broker)["topic"] for broker in (2, 3)] == ["q", "q"]
     cluster.post("q", {"value": "job"})
     for broker, outcome in enumerate([{"action": "release", "delay": "10ms"}] * 2 + [{"action": "reject", "reason": "no"}], 1):
         [job] = cluster.api("POST /queues/q/receive", {"wait_ms": 20_000}, broker=broker)["records"]
@@ -91,7 +91,11 @@ def test_any_broker_serves_a_job(start):
             cluster.api("POST /queues/q/acknowledge", {"records": [{"receipt": job["receipt"], **fields}]}, broker=broker % 3 + 1)
         cluster.api("POST /topics/dead", {"records": [{"value": "x" * 900_000}] * 6}, broker=broker)
     cluster.api("POST /queues/q/acknowledge", {"records": [{"receipt": job["receipt"]}]}, 409)
-    cluster.kill(2, 3)
+    cluster.create_topic("single", 3, {}, 1)
+    cluster.api("PUT /queues/single")
+    cluster.kill(3)
+    assert "may have jobs" in cluster.api("POST /queues/single/receive", {"wait_ms": 2000}, 503)["message"]
+    cluster.kill(2)
     assert cluster.post("q", {}, status=503)["offsets"][0]["error"]
 
 
@@ -120,6 +124,12 @@ def test_logins_and_acls_apply(cluster, tmp_path):
         sasl = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "SCRAM-SHA-256", "sasl.username": user, "sasl.password": "pencil"}
         if user != "target":
             assert (send(producer(cluster, **sasl), "t-delayed", "a")[0] is None) == (status == 200)
+
+
+def test_headers_count_with_their_memory(cluster):
+    cluster.create_topic("t", 1, {})
+    cluster.post("t", *[{"headers": [{"key": ""}] * 4000}] * 10)
+    assert cluster.api("GET /topics/t/partitions/0/records")["next_offset"] == 4
 
 
 def test_large_bodies_and_many_polls_are_refused(cluster):

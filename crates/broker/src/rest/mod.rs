@@ -1,37 +1,47 @@
 //! The HTTP API for records and queues (ADR 0060). `openapi.json` describes it.
 //!
 //! - This module authenticates and routes. `limits` bounds memory and waiting, and `response` has
-//!   errors and the JSON of records.
+//!   the errors.
 //! - `produce` writes the records that `input` parses. `topics` describes and reads topics, and
-//!   `queues` receives and acknowledges jobs.
+//!   `queues` receives and acknowledges jobs. `output` has the JSON of their records.
 //!
 //! **Invariant.** Status 200 means that the whole request has succeeded.
 
 mod input;
 mod limits;
+mod output;
 mod produce;
 mod queues;
 mod response;
 mod time;
 mod topics;
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use axum::Router;
-use axum::extract::{ConnectInfo, Request, State};
+use axum::body::Body;
+use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::response::Response;
 use bytes::Bytes;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use serde::de::DeserializeOwned;
-use timberline_node::{Caller, Listener, Node, Origin, Phase, Session};
+use timberline_node::{Caller, Listener, Node, Origin, Session};
 use timberline_proto::v1::{TopicRef, topic_ref};
 use tokio::task::JoinHandle;
+use tonic::transport::server::Connected;
 
 use self::limits::Limits;
 use self::response::{Reply, Result, invalid};
 use crate::console::{self, Query};
 use crate::login;
+
+/// How long a connection may wait for a request's head. It exceeds the idle time of most proxies.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 struct Server {
     node: Arc<Node>,
@@ -73,34 +83,40 @@ fn text_of(headers: &HeaderMap, name: header::HeaderName) -> &str {
         .unwrap_or_default()
 }
 
-/// Serves until the broker has stopped.
-pub(crate) fn serve(node: &Arc<Node>, listener: Listener, address: SocketAddr) -> JoinHandle<()> {
+/// Serves until the task is aborted.
+pub(crate) fn serve(
+    node: &Arc<Node>,
+    mut listener: Listener,
+    address: SocketAddr,
+) -> JoinHandle<()> {
     tracing::info!(%address, "serving the HTTP API");
     let server = Arc::new(Server {
         node: Arc::clone(node),
         limits: Limits::new(),
     });
-    let router = Router::new()
-        .fallback(respond)
-        .with_state(server)
-        .into_make_service_with_connect_info::<Origin>();
-    let stopped = node.lifecycle().reached(Phase::Stopped);
+
     node.lifecycle().spawn("rest-listener", |task| async move {
         task.works();
-        task.report(
-            axum::serve(listener, router)
-                .with_graceful_shutdown(stopped)
-                .await
-                .err(),
-        );
+        let mut connections = http1::Builder::new();
+        connections
+            .timer(TokioTimer::new())
+            .header_read_timeout(IDLE_TIMEOUT);
+        loop {
+            let (connection, _) = axum::serve::Listener::accept(&mut listener).await;
+            let (server, origin) = (Arc::clone(&server), connection.connect_info());
+            let service = service_fn(move |request: Request<_>| {
+                respond(Arc::clone(&server), origin.clone(), request.map(Body::new))
+            });
+            tokio::spawn(connections.serve_connection(TokioIo::new(connection), service));
+        }
     })
 }
 
 async fn respond(
-    State(server): State<Arc<Server>>,
-    ConnectInfo(origin): ConnectInfo<Origin>,
+    server: Arc<Server>,
+    origin: Origin,
     request: Request,
-) -> Response {
+) -> Result<Response, Infallible> {
     let is_v2 = [header::ACCEPT, header::CONTENT_TYPE]
         .into_iter()
         .any(|name| text_of(request.headers(), name).contains("vnd.kafka"));
@@ -114,7 +130,7 @@ async fn respond(
     response
         .headers_mut()
         .insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
-    response
+    Ok(response)
 }
 
 /// Keeps web pages from using the API through their visitors' browsers.

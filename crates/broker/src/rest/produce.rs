@@ -8,7 +8,7 @@ use timberline_proto::error::ApiError;
 use timberline_proto::v1::{CallRegistryRequest, DescribeTopicRequest};
 
 use super::input::{Format, Input, Parsed};
-use super::response::{Reply, Result, code_of, deciding, invalid};
+use super::response::{Reply, Result, code_of, deciding, invalid, with_code};
 use super::time::delivery_ms;
 use super::{Call, named};
 
@@ -116,10 +116,7 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
         error_code: error.map(code_of),
         message: error.map(|error| &*error.message),
     };
-    let mut body =
-        serde_json::to_vec(&results).map_err(|error| Reply::error(500, error.to_string()))?;
-    body.push(b'\n');
-    Ok(Reply::new(results.error_code.unwrap_or(200), body))
+    with_code(results.error_code.unwrap_or(200), &results)
 }
 
 fn memory_of(records: &[OutgoingRecord]) -> usize {

@@ -14,7 +14,8 @@ use tokio::time::Instant;
 
 use super::input::List;
 use super::limits::{WAIT_MS_MAX, retrying};
-use super::response::{Reply, Result, code_of, deciding, invalid, ok, record_json};
+use super::output::{Output, with_records};
+use super::response::{Reply, Result, code_of, deciding, invalid, ok};
 use super::time::duration_ms;
 use super::{Call, named};
 
@@ -34,6 +35,10 @@ async fn topics_of(call: &Call<'_>, queue: &str) -> Result<Vec<String>, ApiError
     let mut topics = Vec::from_iter(described.partitions.into_iter().map(|at| at.topic));
     topics.dedup();
     Ok(topics)
+}
+
+fn only_topic(topics: Vec<String>) -> Result<String> {
+    topics.try_into().map(|[topic]: [String; 1]| topic).map_err(|topics| invalid(format!("the queue's topics are {topics:?}, so the body needs `topic`; `timberline queue delete --topic` removes one")))
 }
 
 /// Treats one kind of error as the absence of a result.
@@ -105,10 +110,14 @@ pub(super) async fn create(call: &Call<'_>, queue: &str) -> Result<Reply> {
         session,
     ) = (call.options()?, &call.session);
     session.allow(Operation::Read, Resource::Group(queue))?;
-    let known = unless(Reason::UnknownGroup, topics_of(call, queue).await)?.unwrap_or_default();
-    let topic = topic
-        .or(known.first().cloned())
-        .unwrap_or_else(|| queue.to_owned());
+    let topic = match (
+        topic,
+        unless(Reason::UnknownGroup, topics_of(call, queue).await)?,
+    ) {
+        (Some(topic), _) => topic,
+        (None, Some(known)) => only_topic(known)?,
+        (None, None) => queue.to_owned(),
+    };
     session.allow(Operation::Read, Resource::Topic(&topic))?;
     if dead_letters.as_ref() == Some(&topic) {
         return Err(invalid("a queue cannot read its own dead-letter topic"));
@@ -139,7 +148,7 @@ pub(super) async fn create(call: &Call<'_>, queue: &str) -> Result<Reply> {
             .await?;
     }
     retrying(|| ensure_started(call, queue, &topic)).await?;
-    ok(&json!({"queue": queue, "topic": topic, "created": known.is_empty()}))
+    ok(&json!({"queue": queue, "topic": topic}))
 }
 
 pub(super) async fn receive(call: &Call<'_>, queue: &str) -> Result<Reply> {
@@ -166,11 +175,9 @@ pub(super) async fn receive(call: &Call<'_>, queue: &str) -> Result<Reply> {
         call.limits.poll(wait_ms)?,
         Instant::now() + Duration::from_millis(wait_ms as u64),
     );
-    let [topic] = match topic {
-        Some(topic) => [topic],
-        None => topics_of(call, queue).await?.try_into().map_err(|_| {
-            invalid("the queue does not have exactly one topic, so the body needs `topic`")
-        })?,
+    let topic = match topic {
+        Some(topic) => topic,
+        None => only_topic(topics_of(call, queue).await?)?,
     };
     let jobs = loop {
         // Once records are locked, the response cannot be refused.
@@ -192,15 +199,45 @@ pub(super) async fn receive(call: &Call<'_>, queue: &str) -> Result<Reply> {
             break jobs;
         }
     };
+    if jobs.is_empty() {
+        check_leaders(call, &topic)?;
+    }
     let records = jobs.into_iter().map(|job| {
-        let mut json = record_json(&job.topic, job.partition, &job.record.unwrap_or_default());
-        json["receipt"] = URL_SAFE_NO_PAD.encode(job.receipt).into();
-        json["attempt"] = job.delivery_count.into();
-        json["final_attempt"] = job.is_final_attempt.into();
-        json["lock_ms"] = job.lock_ms.into();
-        json
+        let fields = json!({
+            "receipt": URL_SAFE_NO_PAD.encode(job.receipt),
+            "attempt": job.delivery_count,
+            "final_attempt": job.is_final_attempt,
+            "lock_ms": job.lock_ms,
+            "topic": job.topic,
+            "partition": job.partition,
+        });
+        Output(fields, job.record.unwrap_or_default())
     });
-    ok(&json!({"records": Value::from_iter(records)}))
+    with_records(call.limits, records, json!({})).await
+}
+
+/// A queue is not known to be empty while one of its partitions has no leader.
+fn check_leaders(call: &Call<'_>, topic: &str) -> Result<()> {
+    let cluster = call.session.overview()?;
+    let (live, topic) = (
+        cluster.live_brokers(),
+        cluster.table().topic_named(topic).cloned(),
+    );
+    for (topic, number) in topic
+        .iter()
+        .flat_map(|topic| topic.numbered().map(move |(number, _)| (topic, number)))
+    {
+        if !cluster
+            .leader_of(topic.id, number)
+            .is_ok_and(|leader| live.contains(&leader))
+        {
+            return Err(Reply::error(
+                50301,
+                format!("{}/{number} has no leader, and may have jobs", topic.name),
+            ));
+        }
+    }
+    Ok(())
 }
 
 #[derive(Deserialize)]

@@ -1,12 +1,12 @@
-//! Responses: errors in the format of Confluent's REST Proxy, and records in that of the CLI.
+//! Responses, with errors in the format of Confluent's REST Proxy.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+
+use serde::Serialize;
 use serde_json::{Value, json};
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::v1::Record;
+
 use tonic::Code;
 
 use super::limits::Limits;
@@ -16,12 +16,19 @@ pub(super) type Result<T, E = Reply> = std::result::Result<T, E>;
 pub(super) struct Reply {
     /// An HTTP status, or an error code that starts with one.
     code: u32,
-    pub(super) body: Vec<u8>,
+    body: Vec<u8>,
     allowed_methods: Option<&'static str>,
 }
 
-pub(super) fn ok(body: &Value) -> Result<Reply> {
-    Ok(Reply::new(200, format!("{body}\n").into_bytes()))
+pub(super) fn ok(body: &impl Serialize) -> Result<Reply> {
+    with_code(200, body)
+}
+
+pub(super) fn with_code(code: u32, body: &impl Serialize) -> Result<Reply> {
+    let mut body =
+        serde_json::to_vec(body).map_err(|error| Reply::error(500, error.to_string()))?;
+    body.push(b'\n');
+    Ok(Reply::new(code, body))
 }
 
 pub(super) fn invalid(message: impl Into<String>) -> Reply {
@@ -119,28 +126,4 @@ impl Reply {
 /// The error that decides the status of a request with several items: preferably a retriable one.
 pub(super) fn deciding<'a>(errors: impl Iterator<Item = &'a ApiError>) -> Option<&'a ApiError> {
     errors.min_by_key(|error| !error.reason.is_some_and(Reason::is_retriable))
-}
-
-/// Bytes that are not UTF-8 get a separate field.
-fn with_bytes(mut json: Value, name: &str, bytes: Option<&[u8]>) -> Value {
-    match bytes.map(str::from_utf8).transpose() {
-        Ok(text) => json[name] = text.into(),
-        Err(_) => json[format!("{name}_base64")] = bytes.map(|bytes| STANDARD.encode(bytes)).into(),
-    }
-    json
-}
-
-pub(super) fn record_json(topic: &str, partition: i32, record: &Record) -> Value {
-    let json = json!({"topic": topic, "partition": partition, "offset": record.offset, "timestamp_ms": record.timestamp_ms});
-    let mut json = with_bytes(
-        with_bytes(json, "key", record.key.as_deref()),
-        "value",
-        record.value.as_deref(),
-    );
-    json["headers"] = record
-        .headers
-        .iter()
-        .map(|header| with_bytes(json!({"key": header.key}), "value", header.value.as_deref()))
-        .collect();
-    json
 }

@@ -10,14 +10,20 @@ use timberline_proto::v1::{self, list_offsets_item::At};
 use tokio::time::{Instant, sleep};
 
 use super::limits::{RETRY_INTERVAL, WAIT_MS_MAX, retrying};
-use super::response::{Reply, Result, invalid, ok, record_json};
+use super::output::{Output, with_records};
+use super::response::{Reply, Result, invalid, ok};
 use super::time::duration_ms;
 use super::{Call, named};
 use crate::console::{delays_json, number};
 
+/// JSON takes six bytes for a control character.
+const EXPANSION_MAX: usize = 6;
+
 pub(super) async fn list(call: &Call<'_>) -> Result<Reply> {
     let listed = call.session.call(v1::ListTopicsRequest::default()).await?;
-    ok(&listed.topics.into_iter().map(|topic| topic.name).collect())
+    ok(&Vec::from_iter(
+        listed.topics.into_iter().map(|topic| topic.name),
+    ))
 }
 
 fn partitions_json(topic: Option<v1::TopicInfo>) -> Value {
@@ -112,19 +118,40 @@ pub(super) async fn read(call: &Call<'_>, topic: &str, partition: i32) -> Result
         },
     };
     let _permit = call.limits.poll(wait_ms)?;
-    let page = fetch(
-        call,
-        request,
-        Instant::now() + Duration::from_millis(wait_ms as u64),
-    )
-    .await?;
-    let _memory = call.limits.reserve(prost::Message::encoded_len(&page))?;
-    ok(&json!({
-        "records": Value::from_iter(page.records.iter().map(|record| record_json(topic, partition, record))),
+    let deadline = Instant::now() + Duration::from_millis(wait_ms as u64);
+    let page = match (
+        fetch(call, request.clone(), deadline).await,
+        query.text("offset"),
+    ) {
+        // Retention has just moved the start.
+        (Err(error), None | Some("earliest")) if error.reason == Some(Reason::OffsetOutOfRange) => {
+            let offset = offset_at(call, topic, partition, At::Earliest(true)).await?;
+            fetch(call, v1::FetchOnceRequest { offset, ..request }, deadline).await?
+        }
+        (page, _) => page?,
+    };
+    let items: usize = page
+        .records
+        .iter()
+        .map(|record| 1 + record.headers.len())
+        .sum();
+    let _memory = call.limits.reserve(
+        EXPANSION_MAX * prost::Message::encoded_len(&page) + size_of::<v1::Record>() * items,
+    )?;
+    let ends = json!({
         "next_offset": page.next_offset,
         "log_start_offset": page.log_start_offset,
         "high_watermark": page.high_watermark,
-    }))
+    });
+    let position = json!({"topic": topic, "partition": partition});
+    with_records(
+        call.limits,
+        page.records
+            .into_iter()
+            .map(move |record| Output(position.clone(), record)),
+        ends,
+    )
+    .await
 }
 
 /// Polls at intervals if the wait cannot be forwarded to the leader.

@@ -222,7 +222,8 @@ impl Page {
             }
             let next_offset = record.offset + 1;
             let record = plain_record(record);
-            let bytes = record.encoded_len();
+            // A decoded header takes much more memory than its encoding.
+            let bytes = record.encoded_len() + size_of_val(&record.headers[..]);
             if !self.records.is_empty() && self.bytes + bytes > bounds.bytes {
                 return Ok(true);
             }
