@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use harness::rng::Rng;
 use timberline_proto::internal::{DeliveryProgress, PendingDelivery};
-use timberline_state::delays::release::Release;
+use timberline_state::delays::release::{Jumps, Release};
 use timberline_state::delays::schedule::{BATCH_BYTES, Bug, Entry, Schedule, Step};
 
 use crate::checker::{Check, ensure};
@@ -200,13 +200,14 @@ fn run(seed: u64, bug: Option<Bug>) -> Check {
     Err(format!("{:?} are lost", world.undelivered))
 }
 
-/// Appends to a topic with a delay while the clock jumps. A record must be released after the real
-/// delay, and soon after it.
+/// Appends to a topic with a delay while the clock jumps and the replica moves. A record must be
+/// released after the real delay, and soon after it.
 fn run_topic(seed: u64) -> Check {
     const DELAY_MS: i64 = 2_000;
     const LATE_MS: i64 = 20;
     let (mut rng, mut release) = (Rng::new(seed), Release::new(DELAY_MS));
     let (mut skew_ms, mut log) = (EPOCH_MS, Vec::<(i64, i64)>::new());
+    let (mut jumps, mut moved_ms) = (Jumps::default(), 0);
     for real_ms in 0..10 * DELAY_MS {
         if rng.below(5_000) == 0 {
             skew_ms += rng.pick(&[-86_400_000, 86_400_000]);
@@ -214,8 +215,14 @@ fn run_topic(seed: u64) -> Check {
         if rng.chance(2) {
             log.push((real_ms, real_ms + skew_ms + rng.pick(&[0, 0, 0, 1 << 35])));
         }
+        if rng.below(10_000) == 0 {
+            (release, moved_ms) = (Release::new(DELAY_MS), real_ms);
+        }
         release.advance(
-            (real_ms, Some(real_ms + skew_ms)),
+            (
+                real_ms,
+                Some(jumps.earliest(real_ms, real_ms + skew_ms, DELAY_MS)),
+            ),
             0..log.len() as i64,
             |offset| Some(log[offset as usize].1),
         );
@@ -229,7 +236,7 @@ fn run_topic(seed: u64) -> Check {
         ensure!(
             withheld
                 .first()
-                .is_none_or(|(at, _)| real_ms < at + DELAY_MS + LATE_MS),
+                .is_none_or(|(at, _)| real_ms < moved_ms.max(*at) + DELAY_MS + LATE_MS),
             "late at {real_ms}"
         );
     }

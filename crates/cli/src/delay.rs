@@ -187,7 +187,7 @@ fn text(topic: &str, status: &DelayStatus) -> String {
     if !status.delay.is_zero() {
         pairs.extend([
             ("delay", format_duration(status.delay).to_string()),
-            ("withheld", known(status.withheld)),
+            ("withheld offsets", known(status.withheld)),
         ]);
     }
     if !status.other_delay_topics.is_empty() {

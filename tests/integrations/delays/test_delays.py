@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from confluent_kafka import KafkaError
 
-from tests.common.brokers import KAFKA
-from tests.common.processes import wait_for
+from tests.common.brokers import GRPC, KAFKA
+from tests.common.processes import spawn, wait_for
 from tests.integrations.delays.support import DELIVER_AT, after, now_ms
 from tests.integrations.registry.clients import CONTENT, decoded, framed, producer, send
 
@@ -128,6 +128,19 @@ def test_a_mirror_continues_where_its_source_has_paused(start):
     target.await_values("fixed", "withheld")
 
 
+def test_a_stopping_mirror_copies_a_new_delay(start, tmp_path):
+    source, target = start(), start()
+    source.create_topic("t", 1, {})
+    command = [target.binary, "mirror", "--from", source.addresses(KAFKA), "--bootstrap", target.addresses(GRPC)]
+    with spawn(command, tmp_path / "mirror.log", {}) as mirror:
+        try:
+            wait_for("the copy", lambda: target.api("GET /topics"))
+            source.command("topic", "config", "t", "--set", "delivery.delay.ms=5000")
+        finally:
+            mirror.terminate()
+    assert target.query("delay", "show", "t")["delay_ms"] == 5000
+
+
 def test_a_restore_continues_from_its_point(start, tmp_path):
     cluster = start(1, {"tier.url": tmp_path, "backup.pause_max": "1s"})
     half_delivered(cluster)
@@ -157,7 +170,7 @@ def test_a_delay_by_topic_is_neither_lag_nor_age(start):
     cluster.command("group", "seek", "g", "--topic", "t", "--to", "beginning")
     assert cluster.api("POST /queues/t/receive", {"wait_ms": 2500})["records"] == cluster.values("t") == []
     assert [cluster.query(*command)["partitions"][0]["lag"] for command in (["group", "describe", "g"], ["queue", "describe", "t"])] == [0, 0]
-    assert "1 delayed record" in cluster.run("group", "explain", "g").stdout
+    assert "do not count as lag" in cluster.run("group", "explain", "g").stdout
     assert "could be deleted" in cluster.run("topic", "config", "t", "--reset", "delivery.delay.ms").stderr
     cluster.command("topic", "config", "t", "--set", "delivery.delay.ms=1", "--set", "retention.ms=-1")
     assert cluster.api("POST /queues/t/receive", {"wait_ms": 20_000})["records"][0]["value"] == "a"

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use timberline_proto::error::ApiError;
+use timberline_state::delays::release::Jumps;
 use timberline_storage::ReplicaId;
 use timberline_tier::History;
 use tokio::task::JoinSet;
@@ -40,6 +41,7 @@ pub(crate) struct Delays {
     host: Arc<Host>,
     schedulers: Mutex<HashMap<ReplicaId, Arc<Scheduler>>>,
     delivered_records: AtomicU64,
+    jumps: Mutex<Jumps>,
 }
 
 /// A replica that has a task.
@@ -76,6 +78,7 @@ impl Delays {
             host: Arc::clone(host),
             schedulers: Mutex::default(),
             delivered_records: AtomicU64::new(0),
+            jumps: Mutex::default(),
         })
     }
 
@@ -85,6 +88,8 @@ impl Delays {
         let mut revisions = self.host.replicas.metadata.revisions();
         let (mut running, mut tasks) = (HashMap::new(), JoinSet::new());
         loop {
+            // A topic may get a delay after a jump.
+            self.time_for(0);
             let mut topics = self.host.replicas.directory.topics();
             topics.retain(|topic| topic.config.load().delivery.is_used());
             let supervise = async {
@@ -151,11 +156,21 @@ impl Delays {
                     Box::pin(scheduler.run(&delays.delivered_records)).await;
                     delays.schedulers.lock().remove(&id);
                 } else {
-                    release::run(&replica, delay_ms).await;
+                    release::run(&delays, &replica, delay_ms).await;
                 }
                 id
             });
         }
+    }
+
+    /// The monotonic time, and the cluster time without its jumps during this delay.
+    fn time_for(&self, delay_ms: i64) -> (i64, Option<i64>) {
+        let (clock, mut jumps) = (&self.host.replicas.clock, self.jumps.lock());
+        let (now_ms, mono_ms) = (clock.agreed_ms(), clock.steady_ms());
+        (
+            mono_ms,
+            now_ms.map(|now_ms| jumps.earliest(mono_ms, now_ms, delay_ms)),
+        )
     }
 
     fn scheduler_of(&self, partition: &Partition) -> Option<Arc<Scheduler>> {

@@ -7,19 +7,24 @@ use timberline_state::delays::release::Release;
 use timberline_tier::History;
 use tokio::time::{sleep, timeout};
 
-use super::{Delayed, NO_AGREED_TIME, TICK};
+use super::{Delayed, Delays, NO_AGREED_TIME, TICK};
 use crate::replication::partition::Signal;
 
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// Runs until the delay changes or the replica is removed.
-pub(super) async fn run(replica: &Arc<Delayed>, delay_ms: i64) {
+pub(super) async fn run(delays: &Arc<Delays>, replica: &Arc<Delayed>, delay_ms: i64) {
     let (mut release, signal, partition) =
         (Release::new(delay_ms), Signal::new(), &replica.partition);
     while replica.is_hosted() && replica.topic.config.load().delivery.delay_ms == delay_ms {
-        let shared = Arc::clone(replica);
+        let (delays, shared) = (Arc::clone(delays), Arc::clone(replica));
         let advanced = replica
-            .with_log(move |log| Ok((advance(&shared, log, &mut release, delay_ms), release)))
+            .with_log(move |log| {
+                Ok((
+                    advance(&delays, &shared, log, &mut release, delay_ms),
+                    release,
+                ))
+            })
             .await;
         let Ok((wait_ms, advanced)) = advanced else {
             break;
@@ -42,10 +47,16 @@ pub(super) async fn run(replica: &Arc<Delayed>, delay_ms: i64) {
 }
 
 /// Returns the time in ms until more records may be due. Blocking.
-fn advance(replica: &Delayed, log: &History, release: &mut Release, delay_ms: i64) -> Option<i64> {
-    let (partition, clock) = (&replica.partition, &replica.host.replicas.clock);
+fn advance(
+    delays: &Delays,
+    replica: &Delayed,
+    log: &History,
+    release: &mut Release,
+    delay_ms: i64,
+) -> Option<i64> {
+    let partition = &replica.partition;
     let (ends, local_start) = (partition.ends(), partition.log.segments().local_start());
-    let now = (clock.steady_ms(), clock.agreed_ms());
+    let now = delays.time_for(delay_ms);
     let mut problem = now.1.is_none().then(|| NO_AGREED_TIME.to_owned());
     let mut time_of = |offset| {
         log.append_time_of(offset)

@@ -54,8 +54,9 @@ impl Scheduler {
             .next_ms()
             .map(|ms| idle_ms.max(if ms == 0 { self.started_ms } else { ms }));
         status.overdue_ms = status.next_ms.map_or(0, |ms| (now_ms - ms).max(0));
-        // Records after an open transaction are not indexed.
-        let is_complete = ends.stable == ends.high_watermark || !is_blocked && schedule.count() > 0;
+        // The newest records, and those after an open transaction, are not indexed yet.
+        let is_complete =
+            schedule.end() >= ends.high_watermark || !is_blocked && schedule.count() > 0;
         status.waiting = is_complete.then_some(schedule.count() as i64);
         let overdue = format!("records have been due for {} s", status.overdue_ms / 1000);
         status.problem = match (problem, schedule.last_invalid()) {

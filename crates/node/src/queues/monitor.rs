@@ -112,7 +112,11 @@ pub(crate) async fn add_lag(replicas: &LocalReplicas, queues: &mut [DescribeQueu
                 0,
                 (partition.locked + partition.dead_letters_pending).max(0),
             );
-            let lag = unfinished.min(in_log + deleted).max(0);
+            // A delay may have been raised after records were delivered.
+            let in_progress = position
+                .withheld
+                .min(partition.locked + partition.retrying + partition.dead_letters_pending);
+            let lag = unfinished.min(in_log + deleted).max(in_progress).max(0);
             partition.log_start_offset = Some(position.log_start);
             partition.end_offset = Some(position.end);
             partition.lag = Some(lag);

@@ -274,7 +274,7 @@ fn look_up(
     if let Some(offset) = item.age_of {
         let released = partition
             .released(&topic)
-            .ok_or_else(api_errors::end_unknown)?
+            .ok_or_else(|| ApiError::new(Reason::OffsetNotAvailable, "the leader does not know yet which records delivery.delay.ms withholds; see `timberline cluster health`"))?
             .max(ends.log_start)
             .min(ends.high_watermark);
         withheld = ends.high_watermark - released;

@@ -9,7 +9,7 @@ import { table } from "./table.js";
 const known = (number) => (number === null ? "unknown" : count(number));
 
 export const delayFacts = (delays) => [
-  delays.delay_ms > 0 && [fact("delay", span(delays.delay_ms)), fact("withheld", known(delays.withheld))],
+  delays.delay_ms > 0 && [fact("delay", span(delays.delay_ms)), fact("withheld offsets", known(delays.withheld))],
   delays.delay_topic && fact("scheduled", known(delays.waiting), delays.paused && h("span", { class: "badge warn" }, "paused")),
 ];
 

@@ -262,18 +262,34 @@ pub(super) async fn notes(session: &Session, topics: &BTreeSet<String>) -> Vec<S
         let name = target_of(&topic.config).or(topic.config.get(DELAY).map(|_| &*topic.name))?;
         topics.get(name)
     }));
-    let calls = delayed.into_iter().take(TOPICS_MAX).map(|topic| async move {
-let found = describe(session, v1::DescribeDelaysRequest { topic: topic.clone(), max_records: 0 }).await.ok()?;
-let count: i64 = found.partitions.iter().filter_map(|at| at.waiting).chain(found.withheld).sum();
-match found.partitions.iter().find(|at| !at.problem.is_empty()) {
-Some(at) => Some(format!("Delayed records may not be reaching {topic}/{}: {}. See `timberline delay show {topic}`.", at.partition, at.problem)),
-None => (count > 0).then(|| format!("{count} delayed record(s) of {topic} cannot be read yet, and do not count as lag.")),
-} });
-    futures::future::join_all(calls)
-        .await
+    let calls = delayed
         .into_iter()
-        .flatten()
-        .collect()
+        .take(TOPICS_MAX)
+        .map(|topic| notes_on(session, topic));
+    futures::future::join_all(calls).await.concat()
+}
+
+async fn notes_on(session: &Session, topic: &str) -> Vec<String> {
+    let request = v1::DescribeDelaysRequest {
+        topic: topic.to_owned(),
+        max_records: 0,
+    };
+    let (found, mut notes) = (
+        describe(session, request).await.unwrap_or_default(),
+        Vec::new(),
+    );
+    let waiting: i64 = found.partitions.iter().filter_map(|at| at.waiting).sum();
+    if let Some(at) = found.partitions.iter().find(|at| !at.problem.is_empty()) {
+        notes.push(format!("Delayed records may not be reaching {topic}/{}: {}. See `timberline delay show {topic}`.", at.partition, at.problem));
+    } else if waiting > 0 {
+        notes.push(format!(
+            "{waiting} record(s) are scheduled for {topic}, and do not count as lag."
+        ));
+    }
+    if found.delay_ms > 0 {
+        notes.push(format!("{topic} has {DELAY}={}, so newer records do not count as lag, and a record counts as written when it is released.", found.delay_ms));
+    }
+    notes
 }
 
 impl Session {
