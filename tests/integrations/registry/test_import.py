@@ -92,6 +92,10 @@ def test_an_import_respects_the_mode_of_an_existing_subject(start):
     target.rest("PUT", "/mode/a", {"mode": "READONLY"})
     assert "allows no import" in target.run("registry", "import", source.urls(), "--force").stderr
     assert target.query("registry", "status")["mode"] == "READWRITE"
+    target.rest("DELETE", "/mode/a")
+    source.rest("PUT", "/mode/a", {"mode": "READONLY"})
+    target.command("registry", "import", source.urls(), "--force")
+    assert target.register("a", "double") == 3
 
 
 def test_an_import_of_reused_ids_can_be_repeated(start):

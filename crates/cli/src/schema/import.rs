@@ -1,6 +1,7 @@
 //! Copies a registry through its REST API. The source is read in full before the target changes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
 
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -280,6 +281,12 @@ pub(super) async fn import(
 ) -> Result<(usize, usize), Failure> {
     let config = source.get("/config").await?;
     let has_modes = source.supports("/mode").await?;
+    if has_modes && source.get("/mode").await?["mode"] == "IMPORT" {
+        let _ = writeln!(
+            std::io::stderr(),
+            "warning: the source is in the mode IMPORT, so it may lack schemas whose IDs will be assigned here"
+        );
+    }
     let subjects = read_subjects(source, has_modes).await?;
     let mut versions = read_versions(source, &subjects).await?;
     let mut mode = json!({"mode": "IMPORT"});
@@ -409,13 +416,11 @@ async fn write_versions(target: &Api, mut versions: Versions) -> Result<(), Fail
 async fn write_modes(target: &Api, subjects: &[Subject], kept: &Kept<'_>) -> Result<(), Failure> {
     for subject in subjects {
         let escaped = segment(&subject.name);
-        let has_own = kept
-            .get(subject.name.as_str())
-            .is_some_and(|own| own.mode.is_some());
+        let is_kept = kept.contains_key(subject.name.as_str());
         if let Some(mode) = subject
             .mode
             .as_ref()
-            .filter(|mode| text(mode, "mode").starts_with("READONLY") && !has_own)
+            .filter(|mode| text(mode, "mode").starts_with("READONLY") && !is_kept)
         {
             target
                 .send(Method::PUT, &format!("/mode/{escaped}"), mode)
