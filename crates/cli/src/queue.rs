@@ -19,7 +19,7 @@ use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 use serde_json::json;
 use timberline_client::{
-    Admin, ConfigChange, ConfigSource, Error, PointChoice, Reason, ResetTarget,
+    Admin, ConfigChange, ConfigSource, Error, PointChoice, QueuePartition, Reason, ResetTarget,
 };
 
 pub(crate) use self::command::supervise;
@@ -204,6 +204,9 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
         }
     };
     let described = admin.describe_queue(&args.queue).await;
+    if args.dry_run && described.as_ref().is_ok_and(|queue| queue.workers > 0) {
+        warn("the reset will fail until the queue's workers have stopped");
+    }
     let is_new = described.is_err_and(|error| error.reason() == Some(Reason::UnknownGroup));
     if is_new && args.dry_run && admin.describe_group(&args.queue, false).await.is_ok() {
         return Err(Failure::failed(format!(
@@ -226,12 +229,6 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
 
 async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     let (admin, queue) = (args.common.admin().await?, &args.queue);
-    let mut settings = Vec::new();
-    if args.topic.is_none() {
-        let entries = admin.describe_queue_config(queue).await?.into_iter();
-        let explicit = entries.filter(|entry| entry.source == ConfigSource::Topic);
-        settings.extend(explicit.map(|entry| ConfigChange::reset(entry.key)));
-    }
     let partitions = admin
         .describe_queue(queue)
         .await
@@ -250,6 +247,27 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
             "forget which of its records are finished",
         )
         .await?;
+        let now = admin
+            .describe_queue(queue)
+            .await
+            .map(|found| found.partitions);
+        let has_started_over = |new: &QueuePartition| {
+            partitions.iter().flatten().all(|old| {
+                (&old.topic, old.partition) != (&new.topic, new.partition)
+                    || new.start_offset < old.start_offset
+            })
+        };
+        if now.iter().flatten().any(has_started_over) {
+            return Err(Failure::failed(format!(
+                "queue {queue} has changed during the prompt; nothing was deleted"
+            )));
+        }
+    }
+    let mut settings = Vec::new();
+    if args.topic.is_none() {
+        let entries = admin.describe_queue_config(queue).await?.into_iter();
+        let explicit = entries.filter(|entry| entry.source == ConfigSource::Topic);
+        settings.extend(explicit.map(|entry| ConfigChange::reset(entry.key)));
     }
     let existed = match admin.delete_queue(queue, args.topic.as_slice()).await {
         // Settings may precede a queue, and outlive one that a Kafka client deleted.

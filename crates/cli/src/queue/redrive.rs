@@ -61,7 +61,7 @@ pub(super) struct RedriveArgs {
     /// Return at most this many records per second.
     #[arg(long, value_name = "N")]
     rate: Option<NonZeroU32>,
-    /// List the selected dead letters without returning them.
+    /// List the selected dead letters without returning them. Their originals are not looked up.
     #[arg(long)]
     dry_run: bool,
     /// If an original is gone, append its copy to the topic, where every group reads it.
@@ -147,6 +147,11 @@ pub(super) async fn redrive(args: RedriveArgs) -> Result<(), Failure> {
         ));
     }
     if args.dry_run {
+        if args.skip_missing || args.republish {
+            warn(
+                "a dry run does not find out which originals are gone; the console's preview does",
+            );
+        }
         return print_selection(&args, &done);
     }
     let value = json!({

@@ -51,6 +51,7 @@ fn topic_commands_take_lists_and_patterns() {
         run("topic describe --regex b.* -o json", "").ok().json()[0]["name"],
         "ba1"
     );
+    run("topic create x.y x_y --dry-run", "").fails(1, &["x_y"]);
     run("topic create x.y x_y --if-not-exists", "").fails(1, &["x_y"]);
     run("topic delete a1 typo --yes", "").fails(1, &["typo"]);
     run("topic delete --regex a)|(b --yes", "").fails(2, &["regex"]);

@@ -205,13 +205,13 @@ export function browser(data, context) {
   queueMicrotask(async () => {
     if (!result.isConnected) return;
     await load();
-    if (!context.query.has("offset") || !result.isConnected) return;
+    if (!context.query.has("offset") || !result.isConnected || records.length === 0) return;
     // A group's position may be that of a marker or of an aborted record.
     const offset = context.query.get("offset");
     const linked = records.find((row) => (context.query.has("next") ? row.state !== "aborted" : String(row.offset) === offset));
     if (linked) openRecord(topic, linked, form.formats(), context);
     else if (context.query.has("next")) status.append(" This page has no record that the group can read.");
-    else if (records.length > 0) show(status, h("b", { class: "bad" }, `The linked record at offset ${offset} was not found.`));
+    else show(status, h("b", { class: "bad" }, `The linked record at offset ${offset} was not found.`));
   });
   // Only narrow screens hide the options.
   const options = h("button", { type: "button", class: "options", "aria-expanded": String(form.hasOptions) }, "Search options");
