@@ -75,6 +75,7 @@ def test_records_outlive_their_target_and_their_retention(start):
     cluster.create_topic("t", 1, {})
     cluster.await_values("t", "kept")
     wait_for("the deletion", lambda: cluster.api("GET /topics/t-delayed/partitions/0/records")["log_start_offset"] > 0)
+    assert [at["key"] for at in cluster.api("GET /topics/t-delayed/partitions/0/records")["records"]] == ["timberline-delivery-progress"]
 
 
 def test_an_invalid_earlier_record_is_kept_and_reported(cluster):

@@ -97,7 +97,7 @@ fn decode_progress(record: &Record) -> Result<DeliveryProgress, ApiError> {
 #[derive(Default)]
 pub(super) struct Chunk {
     pub(super) entries: Vec<Entry>,
-    last_progress: Option<Record>,
+    pub(super) last_progress: Option<Record>,
     pub(super) end: i64,
 }
 

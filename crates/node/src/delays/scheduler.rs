@@ -44,6 +44,8 @@ pub(super) struct Scheduler {
     /// When no record was due for the last time, or 0 if never.
     pub(super) idle_at_ms: AtomicI64,
     pub(super) started_ms: i64,
+    /// The offset of the last progress record. A mirror needs it, however late that runs.
+    progress_offset: AtomicI64,
     /// The first offset of the oldest open transaction, and when it was first seen.
     pub(super) blocked: Mutex<Option<(i64, i64)>>,
 }
@@ -57,6 +59,7 @@ impl Scheduler {
             is_paused,
             schedule: Mutex::default(),
             blocked: Mutex::default(),
+            progress_offset: AtomicI64::new(i64::MAX),
             idle_at_ms: AtomicI64::new(LOADING),
         })
     }
@@ -148,6 +151,9 @@ impl Scheduler {
             let mut next = start;
             while next < end {
                 let chunk = self.read(next..end).await?;
+                if let Some(record) = &chunk.last_progress {
+                    self.progress_offset.store(record.offset, Ordering::Relaxed);
+                }
                 (next, progress) = (chunk.end, chunk.progress()?.or(progress));
             }
             (end, window) = (start, window.saturating_mul(2));
@@ -264,7 +270,10 @@ impl Scheduler {
         outcome
             .await
             .map_err(|_| api_errors::draining())?
-            .map(drop)
+            .map(|acked| {
+                self.progress_offset
+                    .store(acked.base_offset, Ordering::Relaxed)
+            })
             .map_err(|error| *error)
     }
 
@@ -306,7 +315,11 @@ impl Scheduler {
     /// Deletes old segments without waiting records. The next call repeats a failed attempt.
     async fn trim(&self) {
         let replica = Arc::clone(&self.replica);
-        let needed = self.schedule.lock().update_start();
+        let needed = self
+            .schedule
+            .lock()
+            .update_start()
+            .min(self.progress_offset.load(Ordering::Relaxed));
         let trimmed = self.replica.with_log(move |_| {
             let Delayed {
                 host,
