@@ -133,6 +133,13 @@ impl Limits {
     }
 }
 
+/// Whether this broker may succeed at a later attempt.
+pub(super) fn may_pass(error: &ApiError) -> bool {
+    error
+        .reason
+        .is_some_and(|at| at.is_retriable() && at != Reason::Draining)
+}
+
 /// Repeats a call that has no effect if it is repeated, for about as long as an election takes.
 pub(super) async fn retrying<T, F: Future<Output = Result<T, ApiError>>>(
     call: impl Fn() -> F,
@@ -140,12 +147,7 @@ pub(super) async fn retrying<T, F: Future<Output = Result<T, ApiError>>>(
     let deadline = Instant::now() + RETRY_TIME;
     loop {
         match call().await {
-            Err(error)
-                if error
-                    .reason
-                    .is_some_and(|at| at.is_retriable() && at != Reason::Draining)
-                    && Instant::now() < deadline =>
-            {
+            Err(error) if may_pass(&error) && Instant::now() < deadline => {
                 sleep(RETRY_INTERVAL).await
             }
             result => return result,

@@ -57,6 +57,11 @@ impl Serialize for Output {
     }
 }
 
+/// An upper bound on the memory for a record and its JSON, which takes six bytes for a control character.
+pub(super) fn memory_of(record: &Record) -> usize {
+    7 * prost::Message::encoded_len(record) + 1024 + 128 * record.headers.len()
+}
+
 /// Responds with `records`, and the fields of an object.
 pub(super) async fn with_records(
     limits: &Limits,

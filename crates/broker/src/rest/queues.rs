@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::input::List;
 use super::limits::{WAIT_MS_MAX, retrying};
-use super::output::{Output, with_records};
+use super::output::{Output, memory_of, with_records};
 use super::response::{Reply, Result, code_of, deciding, invalid, ok};
 use super::time::duration_ms;
 use super::{Call, named};
@@ -180,7 +180,7 @@ pub(super) async fn receive(call: &Call<'_>, queue: &str) -> Result<Reply> {
         None => only_topic(topics_of(call, queue).await?)?,
     };
     let jobs = loop {
-        // Once records are locked, the response cannot be refused.
+        let had_leaders = check_leaders(call, &topic);
         drop(call.limits.reserve(RESPONSE_BYTES)?);
         let max_wait_ms = deadline
             .saturating_duration_since(Instant::now())
@@ -195,13 +195,22 @@ pub(super) async fn receive(call: &Call<'_>, queue: &str) -> Result<Reply> {
         let jobs = retrying(|| call.session.call(request.clone()))
             .await?
             .records;
-        if !jobs.is_empty() || Instant::now() >= deadline {
+        if !jobs.is_empty() {
             break jobs;
         }
+        if Instant::now() >= deadline {
+            break had_leaders
+                .and(check_leaders(call, &topic))
+                .map(|()| jobs)?;
+        }
     };
-    if jobs.is_empty() {
-        check_leaders(call, &topic)?;
-    }
+    let _memory = match call
+        .limits
+        .reserve(jobs.iter().flat_map(|job| &job.record).map(memory_of).sum())
+    {
+        Ok(memory) => memory,
+        Err(refusal) => return put_back(call, queue, jobs).await.and(Err(refusal)),
+    };
     let records = jobs.into_iter().map(|job| {
         let fields = json!({
             "receipt": URL_SAFE_NO_PAD.encode(job.receipt),
@@ -214,6 +223,22 @@ pub(super) async fn receive(call: &Call<'_>, queue: &str) -> Result<Reply> {
         Output(fields, job.record.unwrap_or_default())
     });
     with_records(call.limits, records, json!({})).await
+}
+
+/// Unlocks jobs without using an attempt.
+async fn put_back(call: &Call<'_>, queue: &str, jobs: Vec<v1::QueueRecord>) -> Result<()> {
+    let returned = jobs.into_iter().map(|job| v1::Acknowledgement {
+        receipt: job.receipt,
+        r#type: AcknowledgeType::Return.into(),
+        ..Default::default()
+    });
+    call.session
+        .call(v1::AcknowledgeRequest {
+            group_id: queue.to_owned(),
+            acknowledgements: returned.collect(),
+        })
+        .await?;
+    Ok(())
 }
 
 /// A queue is not known to be empty while one of its partitions has no leader.

@@ -9,15 +9,12 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{self, list_offsets_item::At};
 use tokio::time::{Instant, sleep};
 
-use super::limits::{RETRY_INTERVAL, WAIT_MS_MAX, retrying};
-use super::output::{Output, with_records};
+use super::limits::{RETRY_INTERVAL, WAIT_MS_MAX, may_pass, retrying};
+use super::output::{Output, memory_of, with_records};
 use super::response::{Reply, Result, invalid, ok};
 use super::time::duration_ms;
 use super::{Call, named};
 use crate::console::{delays_json, number};
-
-/// JSON takes six bytes for a control character.
-const EXPANSION_MAX: usize = 6;
 
 pub(super) async fn list(call: &Call<'_>) -> Result<Reply> {
     let listed = call.session.call(v1::ListTopicsRequest::default()).await?;
@@ -130,14 +127,9 @@ pub(super) async fn read(call: &Call<'_>, topic: &str, partition: i32) -> Result
         }
         (page, _) => page?,
     };
-    let items: usize = page
-        .records
-        .iter()
-        .map(|record| 1 + record.headers.len())
-        .sum();
-    let _memory = call.limits.reserve(
-        EXPANSION_MAX * prost::Message::encoded_len(&page) + size_of::<v1::Record>() * items,
-    )?;
+    let _memory = call
+        .limits
+        .reserve(page.records.iter().map(memory_of).sum())?;
     let ends = json!({
         "next_offset": page.next_offset,
         "log_start_offset": page.log_start_offset,
@@ -172,7 +164,7 @@ async fn fetch(
             })
             .await
         {
-            Err(error) if error.reason.is_some_and(Reason::is_retriable) => {
+            Err(error) if may_pass(&error) => {
                 sleep(RETRY_INTERVAL).await;
                 retrying(|| call.session.call(request.clone())).await?
             }

@@ -7,7 +7,8 @@ use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_proto::v1::{self, FetchOnceRequest, FetchOnceResponse, Record, RecordHeader};
-use timberline_record::{Batch, Limits};
+use timberline_record::{Batch, Codec, Limits};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use crate::base::api_errors;
@@ -26,6 +27,9 @@ const BYTES_MAX: usize = 64 << 20;
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Bytes read from the log at a time.
 const READ_BYTES: usize = 1 << 20;
+
+/// Limits the batches that are decompressed at a time, because one append can wake every poll.
+static DECODERS: Semaphore = Semaphore::const_new(8);
 
 #[derive(Clone, Copy)]
 struct FetchBounds {
@@ -156,9 +160,10 @@ async fn read(
     loop {
         match reader.read_available(READ_BYTES, &signal, 0).await {
             Ok(Some(batches)) => {
-                let bounds = *bounds;
+                let (bounds, permit) = (*bounds, DECODERS.acquire().await);
                 // Decompression must not block the network thread.
                 let taken = blocking(move || {
+                    let _permit = permit;
                     let full = page.take_all(batches, &bounds)?;
                     Ok::<_, ApiError>((page, full))
                 });
@@ -221,11 +226,21 @@ impl Page {
                 continue;
             }
             let next_offset = record.offset + 1;
-            let record = plain_record(record);
+            let mut record = plain_record(record);
             // A decoded header takes much more memory than its encoding.
             let bytes = record.encoded_len() + size_of_val(&record.headers[..]);
             if !self.records.is_empty() && self.bytes + bytes > bounds.bytes {
                 return Ok(true);
+            }
+            if batch.header().codec() != Codec::None {
+                // A slice would keep the whole decompressed batch in memory.
+                let headers = record.headers.iter_mut().map(|header| &mut header.value);
+                for part in headers
+                    .chain([&mut record.key, &mut record.value])
+                    .flatten()
+                {
+                    *part = Bytes::copy_from_slice(part);
+                }
             }
             self.bytes += bytes;
             self.records.push(record);
