@@ -180,6 +180,8 @@ async fn perform(server: &Server, origin: &Origin, request: Request) -> Result<R
     } else {
         head.method.as_str()
     };
+    // A shutdown waits for the reply, also of a request that is between two attempts.
+    let _active = call.session.begin()?;
     route(
         &call,
         method,
