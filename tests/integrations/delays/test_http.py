@@ -99,6 +99,13 @@ def test_any_broker_serves_a_job(start):
     assert cluster.post("q", {}, status=503)["offsets"][0]["error"]
 
 
+def test_a_queue_gets_its_deleted_topic_back(cluster):
+    cluster.api("PUT /queues/q")
+    cluster.command("topic", "delete", "q", "--yes")
+    cluster.api("PUT /queues/q")
+    assert cluster.values("q") == []
+
+
 def test_logins_and_acls_apply(cluster, tmp_path):
     cluster.with_delays("t")
     for user, topics in {"both": ["t", "t-delayed"], "target": ["t"], "source": ["t-delayed"]}.items():

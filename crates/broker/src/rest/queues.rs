@@ -115,8 +115,8 @@ pub(super) async fn create(call: &Call<'_>, queue: &str) -> Result<Reply> {
         unless(Reason::UnknownGroup, topics_of(call, queue).await)?,
     ) {
         (Some(topic), _) => topic,
-        (None, Some(known)) => only_topic(known)?,
-        (None, None) => queue.to_owned(),
+        (None, Some(known)) if !known.is_empty() => only_topic(known)?,
+        (None, _) => queue.to_owned(),
     };
     session.allow(Operation::Read, Resource::Topic(&topic))?;
     if dead_letters.as_ref() == Some(&topic) {
