@@ -5,6 +5,9 @@ use crate::topic::delivery::DAY_MS;
 /// The header with the delivery time, as decimal Unix milliseconds. The last one counts.
 pub const DELIVER_AT: &str = "timberline-deliver-at";
 
+/// The longest delay must be accepted although a producer rounds up, or its clock is slightly ahead.
+const TOLERANCE_MS: i64 = 500;
+
 /// Parses the header's value. Stored progress depends on the result, so it must never change.
 ///
 /// # Errors
@@ -36,7 +39,7 @@ pub fn check(time_ms: i64, now_ms: i64, max_delay_ms: i64) -> Result<(), String>
         delay if delay < -DAY_MS => Err(format!(
             "the delivery time {time_ms} is more than a day before the cluster's time, {now_ms}"
         )),
-        delay if delay > max_delay_ms => Err(format!(
+        delay if delay > max_delay_ms + TOLERANCE_MS => Err(format!(
             "the delay of {delay} ms exceeds the limit of {max_delay_ms} ms, which is the delay topic's retention.ms"
         )),
         _ => Ok(()),
