@@ -141,8 +141,9 @@ async fn set_paused(admin: &Admin, topic: &str, is_paused: bool) -> Result<Strin
             Some(_) if began.elapsed() < PAUSE_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
             Some(at) => {
                 return Err(Failure::failed(format!(
-                    "the setting is changed, but the leader of {name}/{} has not applied it",
-                    at.partition
+                    "the setting is changed, but the leader of {name}/{} has not applied it: {}",
+                    at.partition,
+                    at.problem.as_deref().unwrap_or("it is still delivering")
                 )));
             }
         }

@@ -57,7 +57,7 @@ pub struct DelayPartition {
     pub overdue: Duration,
     /// Why records are not delivered, or their number is unknown.
     pub problem: Option<String>,
-    /// Whether the leader has applied a pause, if it has responded.
+    /// Whether the leader has applied a pause. `None` if it has not responded, or is still applying one.
     pub is_paused: Option<bool>,
 }
 

@@ -129,6 +129,40 @@ def test_a_mirror_continues_where_its_source_has_paused(start):
     target.await_values("fixed", "withheld")
 
 
+def test_a_pause_completes_the_batch_that_has_begun(start):
+    cluster = start(3)
+    cluster.create_topic("t", 1, {}, replicas=1)
+    cluster.create_topic("t-delayed", 1, {"delivery.target": "t"})
+    cluster.command("delay", "pause", "t")
+    cluster.post("t", {"value": "begun", "delay": "1ms"})
+    leader = cluster.api("GET /topics/t/partitions/0")["leader"]
+    cluster.kill(leader)
+    cluster.command("delay", "resume", "t")
+    wait_for("a failed delivery", lambda: "cannot write to the target" in cluster.command("delay", "show", "t"), 60)
+    assert "cannot write to the target" in cluster.run("delay", "pause", "t", timeout_s=90).stderr
+    cluster.launch(leader)
+    wait_for("the broker", cluster.is_healthy, 60)
+    cluster.command("delay", "pause", "t")
+    assert cluster.values("t") == ["begun"]
+    cluster.await_waiting("t", 0)
+
+
+def test_an_unsuitable_target_is_reported_during_a_pause(cluster):
+    cluster.with_delays("t")
+    cluster.command("delay", "pause", "t")
+    cluster.command("topic", "delete", "t", "--yes")
+    assert "does not exist" in cluster.command("delay", "show", "t-delayed")
+    cluster.create_topic("t", 4, {})
+    assert "add-partitions t-delayed --total 4" in cluster.command("delay", "show", "t")
+
+
+def test_the_longest_delay_is_accepted(cluster):
+    cluster.with_delays("t")
+    for _ in range(50):
+        cluster.post("t", {"delay": "30d"})
+    cluster.post("t", {"delay": "30d 1m"}, status=422)
+
+
 def test_a_stopping_mirror_copies_a_new_delay(start, tmp_path):
     source, target = start(), start()
     source.create_topic("t", 1, {})

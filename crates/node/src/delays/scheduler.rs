@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use timberline_replica::WriteOptions;
 use timberline_state::delays::schedule::{Schedule, Step};
 use timberline_state::metadata::plan::delivery_target;
 use timberline_state::metadata::table::id_bytes;
+use timberline_state::topic::delivery::RESTORED;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -38,8 +39,10 @@ const LOADING: i64 = -1;
 pub(super) struct Scheduler {
     pub(super) replica: Arc<Delayed>,
     term: u64,
-    /// A paused scheduler only counts the records.
+    /// A paused scheduler begins no delivery.
     pub(super) is_paused: bool,
+    /// Whether it is paused and has no delivery to complete, so that it only counts the records.
+    has_stopped: AtomicBool,
     pub(super) schedule: Mutex<Schedule>,
     /// When no record was due for the last time, or 0 if never.
     pub(super) idle_at_ms: AtomicI64,
@@ -57,6 +60,7 @@ impl Scheduler {
             replica,
             term,
             is_paused,
+            has_stopped: AtomicBool::new(false),
             schedule: Mutex::default(),
             blocked: Mutex::default(),
             progress_offset: AtomicI64::new(i64::MAX),
@@ -66,6 +70,22 @@ impl Scheduler {
 
     pub(super) fn is_loaded(&self) -> bool {
         self.idle_at_ms.load(Ordering::Acquire) != LOADING
+    }
+
+    pub(super) fn has_stopped(&self) -> bool {
+        self.has_stopped.load(Ordering::Acquire)
+    }
+
+    pub(super) fn is_restored(&self) -> bool {
+        let table = self.replica.host.replicas.metadata.table();
+        table
+            .topic_named(&self.replica.topic.name)
+            .is_some_and(|topic| topic.config.contains_key(RESTORED))
+    }
+
+    /// Whether this topic has begun the batch. A copy only has the progress records of its original.
+    fn has_begun(&self, pending: &pb::PendingDelivery) -> bool {
+        !self.is_restored() && self.target_id().is_ok_and(|id| id == pending.target_id)
     }
 
     pub(super) fn leads(&self) -> bool {
@@ -158,8 +178,15 @@ impl Scheduler {
             }
             (end, window) = (start, window.saturating_mul(2));
         }
-        *self.schedule.lock() = Schedule::resume(progress.unwrap_or_default(), None);
+        let progress = progress.unwrap_or_default();
+        let must_complete = progress
+            .pending
+            .as_ref()
+            .is_some_and(|pending| self.has_begun(pending));
+        *self.schedule.lock() = Schedule::resume(progress, None);
         self.index().await?;
+        self.has_stopped
+            .store(self.is_paused && !must_complete, Ordering::Release);
         self.idle_at_ms.store(0, Ordering::Release);
         Ok(())
     }
@@ -179,8 +206,7 @@ impl Scheduler {
                 return Ok(());
             }
             schedule.skip_to(chunk.end);
-            if self.is_paused
-                && self.is_loaded()
+            if self.has_stopped()
                 && let Some(progress) = chunk.progress()?
             {
                 schedule.follow(progress);
@@ -199,12 +225,16 @@ impl Scheduler {
             {
                 self.idle_at_ms.store(now_ms, Ordering::Release);
             }
-            if self.is_paused {
+            if self.has_stopped() {
                 return indexed.map(|()| false);
             }
-            schedule.step(now_ms.filter(|_| may_begin))
+            schedule.step(now_ms.filter(|_| may_begin && !self.is_paused))
         };
         match step {
+            None if self.is_paused => {
+                indexed?;
+                self.has_stopped.store(true, Ordering::Release);
+            }
             None if now_ms.is_none() => return Err(ApiError::new(Reason::Timeout, NO_AGREED_TIME)),
             None => return indexed.and(self.target_id()).map(|_| false),
             Some(Step::AllocateProducer) => {

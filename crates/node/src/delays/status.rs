@@ -8,6 +8,7 @@ use futures::future::join_all;
 use timberline_proto::internal::DelayStatusRequest;
 use timberline_proto::v1::{DelayPartition, DescribeDelaysResponse, ScheduledRecord};
 use timberline_state::delays::schedule::WAITING_MAX;
+use timberline_state::metadata::plan::delivery_target;
 use timberline_state::metadata::table::{Topic, id_bytes};
 
 use super::scheduler::Scheduler;
@@ -37,7 +38,7 @@ impl Scheduler {
         );
         let mut status = DelayPartition {
             partition: partition.number,
-            is_paused: Some(self.is_paused),
+            is_paused: (self.is_paused == self.has_stopped()).then_some(self.is_paused),
             ..DelayPartition::default()
         };
         if !self.is_loaded() {
@@ -75,9 +76,24 @@ impl Scheduler {
             (_, Some(offset)) => format!(
                 "the record at offset {offset} is never delivered, because its time is invalid or it is too large"
             ),
-            _ => String::new(),
+            _ => self.target_problem().unwrap_or_default(),
         };
         status
+    }
+
+    /// Why the target does not suit new records, which producers also write during a pause.
+    fn target_problem(&self) -> Option<String> {
+        let Delayed { host, topic, .. } = &*self.replica;
+        let (config, partitions) = (topic.config.load(), topic.partition_count());
+        let name = config
+            .delivery
+            .target
+            .as_ref()
+            .filter(|_| !self.is_restored())?;
+        match delivery_target(&host.replicas.metadata.table(), name, partitions) {
+Err(error) => Some(error.message),
+Ok(target) => (target.partitions.len() > partitions).then(|| format!("the target has more partitions, so keys reach the wrong ones; run `timberline topic add-partitions {} --total {}`", topic.name, target.partitions.len())),
+}
     }
 
     /// When a transaction was first seen to hold the last stable offset where it is.

@@ -14031,7 +14031,7 @@ pub struct DelayPartition {
     /// Why records are not delivered, or their number is unknown. Otherwise empty.
     #[prost(string, tag = "5")]
     pub problem: ::prost::alloc::string::String,
-    /// Whether the leader has applied `delivery.paused`. Absent if it did not respond.
+    /// Whether the leader has applied `delivery.paused`. Absent if it did not respond, or is still applying it.
     #[prost(bool, optional, tag = "6")]
     pub is_paused: ::core::option::Option<bool>,
 }
