@@ -176,6 +176,8 @@ def test_an_empty_topic_is_not_promoted_beside_an_earlier_registry(cluster):
     cluster.create_topic("new", 1, {"cleanup.policy": "compact"})
     cluster.command("registry", "enable", "--topic", "new")
     assert "_schemas has also been" in cluster.run("registry", "promote").stderr
+    cluster.command("registry", "disable")
+    assert "_schemas, new" in cluster.run("schema", "list").stderr
 
 
 def test_the_ids_of_a_deleted_registry_are_not_assigned_again(cluster):

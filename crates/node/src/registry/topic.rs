@@ -27,16 +27,19 @@ pub(crate) fn not_enabled() -> ApiError {
 /// # Errors
 /// A topic has this name or was the registry's, so a new topic might assign its IDs again.
 pub(super) fn check_no_earlier(table: &Table, name: &str) -> Result<(), ApiError> {
-    let mut topics = table.topics();
-    let Some(earlier) =
-        topics.find(|topic| topic.name == name || topic.config.contains_key(DISABLED))
-    else {
-        return Ok(());
+    let earlier = table
+        .topics()
+        .filter(|topic| topic.name == name || topic.config.contains_key(DISABLED));
+    let message = match &Vec::from_iter(earlier.map(|topic| topic.name.as_str()))[..] {
+        [] => return Ok(()),
+        [only] => format!(
+            "the schema registry is not enabled; run `timberline registry enable --topic {only}`, or delete that topic if no record needs its schemas"
+        ),
+        all => format!(
+            "the schema registry is not enabled; run `timberline registry enable --topic TOPIC` with the one of {} that it used last, because the others may lack schemas",
+            all.join(", ")
+        ),
     };
-    let message = format!(
-        "the schema registry is not enabled; run `timberline registry enable --topic {}`, or delete that topic if no record needs its schemas",
-        earlier.name
-    );
     Err(ApiError::new(Reason::NotSupported, message))
 }
 
