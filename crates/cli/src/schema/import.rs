@@ -279,7 +279,10 @@ pub(super) async fn import(
     target: &Api,
     options: ImportOptions,
 ) -> Result<(usize, usize), Failure> {
-    let config = source.get("/config").await?;
+    let config = source
+        .get("/config")
+        .await
+        .map_err(|failure| failure.while_doing("reading the source"))?;
     let has_modes = source.supports("/mode").await?;
     if has_modes && source.get("/mode").await?["mode"] == "IMPORT" {
         let _ = writeln!(
@@ -365,7 +368,15 @@ async fn write_configs(
 ) -> Result<(), Failure> {
     let mut inherited = Map::new();
     if kept.is_empty() {
+        let before = target.get("/config").await?;
         write_config(target, "/config", global).await?;
+        let after = target.get("/config").await?;
+        if after != before {
+            let _ = writeln!(
+                std::io::stderr(),
+                "note: the global settings change from {before} to {after}"
+            );
+        }
     } else if target.get("/config").await? != *global {
         inherited = global.as_object().cloned().unwrap_or_default();
     }
