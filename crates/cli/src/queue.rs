@@ -23,7 +23,7 @@ use timberline_client::{
 };
 
 pub(crate) use self::command::supervise;
-pub(crate) use self::settings::warn_of_ordered_queues;
+pub(crate) use self::settings::{warn_of_dead_letter_topics, warn_of_ordered_queues};
 use crate::backup::positions;
 use crate::complete::{queues, topics};
 use crate::confirm::confirm_for;
@@ -276,6 +276,14 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     };
     if !settings.is_empty() {
         admin.alter_queue_config(queue, &settings).await?;
+    }
+    if let Some(topic) = args.topic.as_ref().filter(|_| !is_unread)
+        && let Ok(config) = admin.describe_queue_config(queue).await
+        && settings::dead_letter_topic(&config).is_some()
+    {
+        warn(&format!(
+            "if the queue reads {topic} again, a redrive also returns the dead letters that it has returned before, unless --since excludes them"
+        ));
     }
     let value = json!({"queue": queue, "topic": args.topic, "deleted": !is_unread});
     print(args.common.output, &value, || match &args.topic {

@@ -504,6 +504,9 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
             existing.push(name.clone());
         }
     }
+    if args.dry_run || !args.yes {
+        crate::queue::warn_of_dead_letter_topics(&admin, &existing).await;
+    }
     if !args.dry_run && !args.yes {
         let action = match existing.len() {
             1 => "delete it and all its records",

@@ -153,7 +153,7 @@ pub(super) struct ConfigureArgs {
     common: AdminArgs,
 }
 
-fn dead_letter_topic(entries: &[ConfigEntry]) -> Option<&str> {
+pub(super) fn dead_letter_topic(entries: &[ConfigEntry]) -> Option<&str> {
     let entry = entries
         .iter()
         .find(|entry| entry.key == DEAD_LETTER_TOPIC)?;
@@ -174,6 +174,31 @@ fn warn_of_former_dead_letters(
             "dead letters in {former} have not been redriven, and a redrive no longer finds them; to return them, set --dead-letters {former} again"
         ));
     }
+}
+
+/// Warns if topics that are about to be deleted receive dead letters.
+pub(crate) async fn warn_of_dead_letter_topics(admin: &Admin, topics: &[String]) {
+    let search = async {
+        for queue in admin
+            .list_queues()
+            .await
+            .map(|list| list.groups)
+            .unwrap_or_default()
+        {
+            let config = admin
+                .describe_queue_config(&queue)
+                .await
+                .unwrap_or_default();
+            if let Some(topic) =
+                dead_letter_topic(&config).filter(|name| topics.iter().any(|topic| topic == name))
+            {
+                warn(&format!(
+                    "{topic} holds the dead letters of queue {queue}, which cannot be redriven without it"
+                ));
+            }
+        }
+    };
+    let _ = tokio::time::timeout(LISTING_WAIT, search).await;
 }
 
 /// Warns if an earlier queue with the name of a new one has left dead letters.

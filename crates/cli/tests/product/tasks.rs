@@ -178,6 +178,21 @@ fn numbers_are_decoded() {
 }
 
 #[test]
+fn deletions_warn_of_their_effect_on_dead_letters() {
+    let broker = Broker::start();
+    run(&broker, "queue create q --dead-letters dead", "").ok();
+    for line in [
+        "topic delete dead --dry-run",
+        "queue delete q --topic q --yes",
+    ] {
+        assert!(
+            run(&broker, line, "").err.contains("the dead letters"),
+            "{line}"
+        );
+    }
+}
+
+#[test]
 fn a_prompt_does_not_apply_to_a_replaced_topic() {
     let broker = Broker::start();
     let create = || {
