@@ -126,7 +126,7 @@ async fn respond(
         "application/json"
     };
     let (Ok(reply) | Err(reply)) = Box::pin(perform(&server, &origin, request)).await;
-    let mut response = reply.into_response(&server.limits);
+    let mut response = reply.into_response(|body| server.limits.counted(body));
     response
         .headers_mut()
         .insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));

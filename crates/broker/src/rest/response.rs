@@ -7,9 +7,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use timberline_proto::error::{ApiError, Reason};
 
+use bytes::Bytes;
 use tonic::Code;
-
-use super::limits::Limits;
 
 pub(super) type Result<T, E = Reply> = std::result::Result<T, E>;
 
@@ -93,7 +92,7 @@ impl Reply {
         }
     }
 
-    pub(super) fn into_response(self, limits: &Limits) -> Response {
+    pub(super) fn into_response(self, counted: impl FnOnce(Vec<u8>) -> Bytes) -> Response {
         let status = if self.code < 1000 {
             self.code
         } else {
@@ -113,7 +112,7 @@ impl Reply {
             ),
         ];
         let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let mut response = (status, limits.counted(self.body)).into_response();
+        let mut response = (status, counted(self.body)).into_response();
         response.headers_mut().extend(
             headers
                 .into_iter()
