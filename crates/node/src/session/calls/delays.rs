@@ -163,19 +163,15 @@ pub(super) async fn enable(
                 ..Default::default()
             })
             .await;
-        if let Err(error) = created {
-            // Another caller may have been faster.
-            let found = find(
-                session,
-                v1::FindDelayTopicRequest {
-                    topic: request.topic,
-                },
-            )
-            .await;
-            return found
-                .ok()
-                .filter(|_| error.reason == Some(Reason::TopicExists))
-                .ok_or(error);
+        session.node.controller.await_current_metadata().await?;
+        // Another caller may have been faster, or a restored delay topic may have the name.
+        let has_source = delay_topics_of(&session.node.metadata.table(), &topic.name)
+            .next()
+            .is_some();
+        if let Err(error) = created
+            && !(error.reason == Some(Reason::TopicExists) && has_source)
+        {
+            return Err(error);
         }
     }
     find(
