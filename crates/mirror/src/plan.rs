@@ -67,6 +67,7 @@ impl Mirror {
                 }
             }
             self.compare_topic(name, topic).await?;
+            self.note_omitted_delays(&view, name).await;
             let moved = ranges.iter().map(|(number, range)| (*number, range.start));
             self.note_offsets(name, &moved.collect::<Vec<_>>());
         }
@@ -78,12 +79,31 @@ impl Mirror {
         Ok(plan)
     }
 
+    /// Reports a topic that is selected without its delay topic, if that has the usual name.
+    async fn note_omitted_delays(&mut self, view: &SourceMetadata, target: &str) {
+        let name: Arc<str> = format!("{target}-delayed").into();
+        if view.topics.contains_key(&name)
+            && !self.options.includes(&name, false)
+            && self
+                .source
+                .settings(&name)
+                .await
+                .is_ok_and(|source| settings::is_delay_topic(&source))
+        {
+            self.notes.push(format!(
+                "{target}: its scheduled records are in {name}, which is not selected"
+            ));
+        }
+    }
+
     /// Determines how a topic's copy will differ from the source.
     async fn compare_topic(&mut self, name: &Arc<str>, topic: &Topic) -> Result<(), Error> {
         let admin = self.client.admin();
         let source = self.source.settings(name).await?;
         self.note_compaction(name, &source);
         let count = topic.leaders.len() as i32;
+        let is_recreated =
+            |known: &Positions| ![0, topic.id].contains(&known.topic_id) && topic.id != 0;
         let mut found = match admin.describe_topic(name).await {
             Ok(target) => {
                 let mut found = settings::differences(&source, &target.config);
@@ -104,7 +124,16 @@ impl Mirror {
                         None => {
                             found.push(format!("partition {number} cannot be copied: {NOT_A_COPY}"))
                         }
-                        Some(item) if ![0, topic.id].contains(&item.topic_id) && topic.id != 0 => {
+                        Some(item)
+                            if settings::is_delay_topic(&source)
+                                && (is_recreated(&item) || !item.preserves_offsets) =>
+                        {
+                            found.push(format!(
+                                "partition {number} cannot be copied: {}",
+                                settings::NEEDS_OFFSETS
+                            ))
+                        }
+                        Some(item) if is_recreated(&item) => {
                             found.push(format!("partition {number} was recreated in the source: its new records will be appended after the old ones"));
                         }
                         Some(_) => {}

@@ -21,6 +21,7 @@ const ALWAYS_COPIED: [&str; 4] = [CLEANUP, MESSAGE_BYTES, "retention.bytes", "re
 /// Kafka 4 and later always report this key as set, by default to 1. Timberline always writes to a
 /// majority.
 const IN_SYNC: &str = "min.insync.replicas";
+const PAUSED: &str = "delivery.paused";
 /// Every topic accepts records of this size.
 const MESSAGE_BYTES_MIN: usize = 64;
 /// Durations longer than this count as unlimited.
@@ -97,10 +98,16 @@ pub(crate) fn replace_empty_policy(settings: &mut [Setting]) {
     }
 }
 
+pub(crate) fn is_delay_topic(settings: &[Setting]) -> bool {
+    value_of(settings, "delivery.target").is_some_and(|name| !name.is_empty())
+}
+
+/// Why a delay topic's records cannot follow those of its predecessor.
+pub(crate) const NEEDS_OFFSETS: &str = "it is a delay topic, and its copy has records of an earlier topic, or other offsets. Delete the copy and start the mirror again";
+
 /// Pauses the copy of a delay topic, because the source's deliveries are copied too.
 pub(crate) fn pause_delivery(settings: &mut Vec<Setting>) {
-    const PAUSED: &str = "delivery.paused";
-    if value_of(settings, "delivery.target").is_some_and(|name| !name.is_empty()) {
+    if is_delay_topic(settings) {
         settings.retain(|item| item.key != PAUSED);
         settings.push(Setting {
             key: PAUSED.to_owned(),
@@ -346,6 +353,10 @@ pub(crate) fn differences(source: &[Setting], target: &[ConfigEntry]) -> Vec<Str
         let Setting { key, value, .. } = item;
         match entry {
             Some(entry) if item.is_same(&entry.value) => None,
+            // See `pause_delivery`: this is not the source's value.
+            _ if key == PAUSED && is_delay_topic(source) => {
+                Some("the copy is not paused, so both clusters may deliver its records".to_owned())
+            }
             Some(entry) => Some(format!(
                 "{key} is {value} in the source and {} in the target",
                 entry.value

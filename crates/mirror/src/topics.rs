@@ -329,6 +329,21 @@ impl Mirror {
                     }
                 }
             }
+            if (is_other || !positions.preserves_offsets)
+                && self
+                    .settings
+                    .get(name)
+                    .is_some_and(|source| settings::is_delay_topic(source))
+            {
+                let reason = format!(
+                    "{name}/{} is not copied: {}",
+                    state.partition,
+                    settings::NEEDS_OFFSETS
+                );
+                self.notes.push(reason.clone());
+                self.abandoned.insert(key, reason);
+                continue;
+            }
             if is_other {
                 self.notes.push(format!(
                     "{name}/{} was recreated in the source: its new records are appended after the old ones, starting at offset {end}",

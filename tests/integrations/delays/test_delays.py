@@ -129,6 +129,24 @@ def test_a_mirror_continues_where_its_source_has_paused(start):
     target.await_values("fixed", "withheld")
 
 
+def test_a_mirror_refuses_a_replaced_delay_topic(start):
+    source, target = start(), start()
+    mirror = ["mirror", "--from", source.addresses(KAFKA)]
+    half_delivered(source)
+    target.command(*mirror, "--until-end")
+    source.command("topic", "delete", "t-delayed", "--yes")
+    source.command("delay", "enable", "t")
+    source.post("t", {"value": "new", "delay": "1h"})
+    assert "Delete the copy" in target.run(*mirror, "--dry-run").stdout
+    assert target.run(*mirror, "--until-end").returncode != 0
+    target.command("topic", "delete", "t-delayed", "--yes")
+    target.command(*mirror, "--until-end")
+    target.await_waiting("t", 1)
+    target.command("delay", "resume", "t")
+    assert "both clusters" in target.run(*mirror, "--dry-run").stdout
+    assert "not selected" in target.run(*mirror, "--dry-run", "--topic", "t").stdout
+
+
 def test_a_pause_completes_the_batch_that_has_begun(start):
     cluster = start(3)
     cluster.create_topic("t", 1, {}, replicas=1)
