@@ -476,7 +476,11 @@ fn a_redrive_names_a_topic_that_the_queue_no_longer_reads() {
     wait_for("the copy", || {
         (describe(&broker, "q")["dead_lettered"] == 1).then_some(())
     });
-    queue(&broker, "delete q --topic a --yes").ok();
+    assert!(
+        queue(&broker, "delete q --topic a --yes")
+            .out
+            .starts_with("deleted")
+    );
     queue(&broker, "redrive q").fails(1, &["no longer reads"]);
     queue(&broker, "create q --topic a --from end").ok();
     queue(&broker, "redrive q").ok();
