@@ -84,7 +84,9 @@ impl Mirror {
             let ended = ended.map_err(Error::io("checking the mirror process"))?;
             if ended.is_some() || Instant::now() > until {
                 let tail = tail_of(&self.log);
-                let message = format!("the mirror stopped copying; its last output was:\n{tail}");
+                let state = ended.map_or("still running".to_owned(), |status| status.to_string());
+                let message =
+                    format!("the mirror stopped copying ({state}); its last output was:\n{tail}");
                 return Err(Error::Invalid(message));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
