@@ -85,6 +85,8 @@ pub(crate) struct Partition {
     pub(crate) number: i32,
     pub(crate) positions: Positions,
     pub(crate) copied: u64,
+    /// How many of those are in the last offset-preserving write, which may still be rejected.
+    last_write_records: u64,
     pub(crate) missed: u64,
     /// The number of records that were skipped and reported because they cannot be copied.
     pub(crate) skipped: u64,
@@ -131,6 +133,7 @@ impl Partition {
             number,
             positions,
             copied: 0,
+            last_write_records: 0,
             missed: 0,
             skipped: 0,
             ends: None,
@@ -568,6 +571,12 @@ impl Partition {
 
     /// Checks a write's result against its expected offset.
     fn verify_write(&mut self, done: Result<i64, ClientError>, target_offset: i64) {
+        if done
+            .as_ref()
+            .is_err_and(|error| error.reason().is_some() && !error.is_retriable())
+        {
+            self.copied -= std::mem::take(&mut self.last_write_records);
+        }
         match done {
             Ok(at) if at == target_offset => {}
             Ok(at) if at > target_offset => self.halt_on_foreign_records(),

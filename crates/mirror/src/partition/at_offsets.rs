@@ -110,6 +110,7 @@ impl Partition {
         if !self.sent.is_empty() || self.halted.is_some() {
             return Ok(());
         }
+        self.last_write_records = 0;
         let mut batches = Batches {
             done: Vec::new(),
             end,
@@ -177,6 +178,7 @@ impl Partition {
         }) {
             None => {
                 self.copied += 1;
+                self.last_write_records += 1;
                 self.positions.copied(record.offset);
             }
             Some(reason) => {
