@@ -241,6 +241,8 @@ impl From<ClientError> for Failure {
                 if let Some(reason) = api.reason {
                     failure = failure.next(reason.advice()).reason(reason.as_str());
                 }
+// The message has its own remedy.
+if api.reason == Some(Reason::NotSupported) && api.message.contains("`timberline registry enable") { failure = failure.next("See docs/schema-registry.md."); }
                 failure
             }
             ClientError::Transport { address, message } => {

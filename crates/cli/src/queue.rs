@@ -140,7 +140,7 @@ fn failure(error: Error) -> Failure {
             "List queues with `timberline queue list`, and consumer groups with `timberline group list`. `timberline queue create` creates a queue under a name that neither has."
         }
         Some(Reason::GroupNotEmpty) => {
-            "Stop the workers first. A Kafka client that was killed counts until its session times out."
+            "Stop the workers first. A Kafka client that was killed counts until its session times out, and a job received over HTTP until it is acknowledged or its lock expires."
         }
         Some(Reason::InvalidConfig) => {
             "See the settings with `timberline queue configure QUEUE -o wide`."
