@@ -1,12 +1,13 @@
 //! `timberline delay`.
 
+use std::io::Write;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 use humantime::format_duration;
 use serde_json::{Value, json};
-use timberline_client::{Admin, ConfigChange, DelayStatus};
+use timberline_client::{Admin, ConfigChange, DelayStatus, Reason};
 
 use crate::complete::topics;
 use crate::connect::AdminArgs;
@@ -125,10 +126,10 @@ async fn set_paused(admin: &Admin, topic: &str, is_paused: bool) -> Result<Strin
     admin
         .alter_config(
             &name,
-            &[ConfigChange::set("delivery.paused", is_paused.to_string())],
-            false,
-        )
-        .await?;
+            &[ConfigChange::set("delivery.paused", is_paused.to_string())], false).await.map_err(|error| match error.reason() {
+Some(Reason::InvalidConfig) => Failure::from(error).next("The target must exist, with enough partitions and no other delay topic that is delivering."),
+_ => error.into(),
+})?;
     let began = Instant::now();
     loop {
         let mut partitions = admin
@@ -148,6 +149,33 @@ async fn set_paused(admin: &Admin, topic: &str, is_paused: bool) -> Result<Strin
             }
         }
     }
+}
+
+/// Warns if topics that are about to be deleted have scheduled records.
+pub(crate) async fn warn_of_waiting_records(admin: &Admin, topics: &[String]) {
+    /// An unavailable leader must not hold up the deletion.
+    const TIMEOUT: Duration = Duration::from_secs(4);
+    let search = async {
+        for topic in topics {
+            if let Ok(status) = admin.describe_delays(topic, 0).await
+                && waiting(&status) != Some(0)
+                && let Some(source) = status.delay_topic
+            {
+                let effect = if topics.contains(&source.name) {
+                    "are never delivered"
+                } else {
+                    "stay, and go to the next topic with that name"
+                };
+                let _ = writeln!(
+                    std::io::stderr(),
+                    "warning: the records that wait in {} for {} {effect}",
+                    source.name,
+                    source.target
+                );
+            }
+        }
+    };
+    let _ = tokio::time::timeout(TIMEOUT, search).await;
 }
 
 fn waiting(status: &DelayStatus) -> Option<i64> {

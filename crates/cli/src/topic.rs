@@ -506,6 +506,7 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     }
     if args.dry_run || !args.yes {
         crate::queue::warn_of_dead_letter_topics(&admin, &existing).await;
+        crate::delay::warn_of_waiting_records(&admin, &existing).await;
     }
     if !args.dry_run && !args.yes {
         let action = match existing.len() {

@@ -6,7 +6,7 @@ use timberline_kafka::messages::fetch::PartitionData;
 use timberline_record::BatchHeader;
 
 use crate::positions::Positions;
-use crate::settings::Setting;
+use crate::settings::{Setting, is_delay_topic};
 use crate::source::records::has_gaps;
 
 /// Watches a partition's fetches for signs of deleted records. Each kind is reported once per run.
@@ -18,6 +18,7 @@ pub(crate) struct DeletionWatch {
     target_start: Option<i64>,
     /// An end offset of the source and when it was seen. Reaching it makes the copy that recent.
     goal: Option<(i64, SystemTime)>,
+    is_delay_topic: bool,
 }
 
 impl DeletionWatch {
@@ -33,6 +34,7 @@ impl DeletionWatch {
             tombstones: tombstone_retention(settings).map(|retention| (retention, since)),
             target_start: Some(target_start),
             goal: None,
+            is_delay_topic: is_delay_topic(settings),
         }
     }
 
@@ -66,7 +68,11 @@ impl DeletionWatch {
                 },
                 data.partition_index,
             );
-            notes.push(format!("the source has deleted its records before offset {source_start}; the copy keeps them until its retention removes them, or `timberline topic trim {topic} --partition {number} --before {start}`"));
+            let effect = match self.is_delay_topic {
+                true => "will deliver those that were cancelled, unless you run",
+                false => "keeps them until its retention removes them, or",
+            };
+            notes.push(format!("the source has deleted its records before offset {source_start}; the copy {effect} `timberline topic trim {topic} --partition {number} --before {start}`"));
         }
         if let Some((retention, since)) = &mut self.tombstones {
             // The earlier run may have stopped with a backlog.

@@ -42,6 +42,7 @@ impl Mirror {
     pub async fn plan(&mut self) -> Result<Plan, Error> {
         let view = self.source.fetch_metadata().await?;
         self.check_requested_topics(&view)?;
+        self.note_omitted_delays(&view).await;
         let mut plan = Plan::default();
         for (name, topic) in &view.topics {
             if !self.options.includes(name, topic.is_internal) {
@@ -67,7 +68,7 @@ impl Mirror {
                 }
             }
             self.compare_topic(name, topic).await?;
-            self.note_omitted_delays(&view, name).await;
+
             let moved = ranges.iter().map(|(number, range)| (*number, range.start));
             self.note_offsets(name, &moved.collect::<Vec<_>>());
         }
@@ -79,20 +80,19 @@ impl Mirror {
         Ok(plan)
     }
 
-    /// Reports a topic that is selected without its delay topic, if that has the usual name.
-    async fn note_omitted_delays(&mut self, view: &SourceMetadata, target: &str) {
-        let name: Arc<str> = format!("{target}-delayed").into();
-        if view.topics.contains_key(&name)
-            && !self.options.includes(&name, false)
-            && self
-                .source
-                .settings(&name)
-                .await
-                .is_ok_and(|source| settings::is_delay_topic(&source))
-        {
-            self.notes.push(format!(
-                "{target}: its scheduled records are in {name}, which is not selected"
-            ));
+    /// Reports a selection that separates a topic from its delay topic, if that has the usual name.
+    pub(crate) async fn note_omitted_delays(&mut self, view: &SourceMetadata) {
+        for name in view.topics.keys() {
+            if let Some(target) = name.strip_suffix("-delayed")
+                && self.options.includes(name, false) != self.options.includes(target, false)
+                && self
+                    .source
+                    .settings(name)
+                    .await
+                    .is_ok_and(|source| settings::is_delay_topic(&source))
+            {
+                self.notes.push(format!("{name} has the scheduled records of {target}, but one of the two is not selected"));
+            }
         }
     }
 

@@ -44,6 +44,7 @@ impl Mirror {
     pub(crate) async fn sync_topics(&mut self, view: &SourceMetadata) -> Result<(), Error> {
         if !self.startup_checks_done {
             self.check_requested_topics(view)?;
+            self.note_omitted_delays(view).await;
             self.await_stable_ends(&self.recently_copied().await?)
                 .await?;
             let deleted = self.deleted_topics(view).await?;

@@ -147,6 +147,21 @@ def test_a_mirror_refuses_a_replaced_delay_topic(start):
     assert "not selected" in target.run(*mirror, "--dry-run", "--topic", "t").stdout
 
 
+def test_commands_warn_of_waiting_records(start):
+    source, target = start(), start()
+    mirror = ["mirror", "--from", source.addresses(KAFKA), "--until-end"]
+    half_delivered(source)
+    assert "stay" in source.run("topic", "delete", "t", "--dry-run").stderr
+    assert "never delivered" in source.run("topic", "delete", "t-delayed", "--dry-run").stderr
+    assert "not selected" in target.run(*mirror, "--topic", "t").stderr
+    target.command("delay", "enable", "t")
+    assert " 0 records copied" in target.run(*mirror).stdout
+    target.command("topic", "delete", "t-delayed", "--yes")
+    target.command(*mirror)
+    source.command("topic", "trim", "t-delayed", "--before", 1, "--yes")
+    assert "will deliver those that were cancelled" in target.run(*mirror).stderr
+
+
 def test_a_pause_completes_the_batch_that_has_begun(start):
     cluster = start(3)
     cluster.create_topic("t", 1, {}, replicas=1)
