@@ -354,9 +354,16 @@ pub(crate) fn differences(source: &[Setting], target: &[ConfigEntry]) -> Vec<Str
         match entry {
             Some(entry) if item.is_same(&entry.value) => None,
             // See `pause_delivery`: this is not the source's value.
-            _ if key == PAUSED && is_delay_topic(source) => {
-                Some("the copy is not paused, so both clusters may deliver its records".to_owned())
-            }
+            _ if key == PAUSED && is_delay_topic(source) => Some(
+                match target
+                    .iter()
+                    .any(|entry| entry.key == "delivery.target" && !entry.value.is_empty())
+                {
+                    true => "the copy is not paused, so both clusters may deliver its records",
+                    false => "the copy is not a delay topic, so it never delivers its records",
+                }
+                .to_owned(),
+            ),
             Some(entry) => Some(format!(
                 "{key} is {value} in the source and {} in the target",
                 entry.value

@@ -363,6 +363,9 @@ impl Mirror {
                     let from = positions.target.max(state.log_start_offset);
                     let read = read(&self.client, name, state.partition, from, written).await?;
                     if read.is_none() {
+                        if value("delivery.delay.ms").is_some_and(|ms| ms != "0") {
+                            self.withheld.insert(Arc::clone(name));
+                        }
                         continue;
                     }
                     read

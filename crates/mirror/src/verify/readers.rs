@@ -57,7 +57,7 @@ impl Cursor {
 
     fn timed_out(&self, cluster: &str) -> Error {
         Error::Unreadable(format!(
-            "the {cluster} returns no committed records from offset {}",
+            "the {cluster} returns no committed records from offset {}; a transaction or delivery.delay.ms may withhold them",
             self.next
         ))
     }
