@@ -106,6 +106,13 @@ def test_a_queue_gets_its_deleted_topic_back(cluster):
     assert cluster.values("q") == []
 
 
+def test_a_queue_whose_delays_cannot_work_is_refused(cluster):
+    cluster.api("PUT /queues/q", {"delays": True, "dead_letters": "q-delayed"}, 422)
+    cluster.with_delays("q", 3)
+    cluster.command("topic", "delete", "q", "--yes")
+    assert "needs 3" in cluster.api("PUT /queues/q", {"delays": True}, 422)["message"]
+
+
 def test_logins_and_acls_apply(cluster, tmp_path):
     cluster.with_delays("t")
     for user, topics in {"both": ["t", "t-delayed"], "target": ["t"], "source": ["t-delayed"]}.items():

@@ -122,6 +122,9 @@ pub(super) async fn create(call: &Call<'_>, queue: &str) -> Result<Reply> {
     if dead_letters.as_ref() == Some(&topic) {
         return Err(invalid("a queue cannot read its own dead-letter topic"));
     }
+    if delays && dead_letters == Some(format!("{topic}-delayed")) {
+        return Err(invalid("the delay topic cannot receive the dead letters"));
+    }
     timberline_state::topic::name::check(&topic)?;
     // The queue comes last, so that no job can fail before it has its dead-letter topic.
     if let Some(name) = dead_letters {

@@ -106,6 +106,12 @@ pub(super) async fn enable(
     let (topic, source) = look_up(session, &request.topic)?;
     let partitions = topic.partitions.len() as i32;
     if let Some(source) = source {
+        let target = target_of(&source.config).unwrap_or_default();
+        delivery_target(
+            &session.node.metadata.table(),
+            target,
+            source.partitions.len(),
+        )?;
         if source.partitions.len() < topic.partitions.len() {
             session
                 .call(v1::AddPartitionsRequest {
