@@ -15,6 +15,7 @@ defaults = tomllib.loads((ROOT / "config/timberline.toml").read_text())
 config = {f"{section}.{key}": value for section, keys in defaults.items() for key, value in keys.items()}
 config |= {f"listen.{name}": "127.0.0.1:0" for name in ("grpc", "peer", "http", "kafka")}
 # An ephemeral broker ignores these keys in a file.
+config |= {f"kafka.{name}_listen": "127.0.0.1:0" for name in ("registry", "rest")}
 config |= {"broker.shards": 2, "kafka.first_rebalance_delay": "0ms", "storage.journal_bytes": "4MiB", "storage.pool_bytes": "0B"}
 config |= {
     "broker.id": 2147483647,
