@@ -7,7 +7,7 @@
 # Brokers advertise the names broker1 to broker3. For gRPC clients on the host, add `127.0.0.1 broker1 broker2 broker3` to
 # /etc/hosts, or set TIMBERLINE_HOST to a host address that containers can also reach. Kafka clients need neither step: they use
 # broker1:9092 inside the network and localhost:9092 to 9094 on the host. The schema registry is at broker1:8081, and at localhost:7075, 7085
-# and 7095.
+# and 7095. The HTTP API is at broker1:8082, and at localhost:7076, 7086 and 7096.
 # TLS and authentication are disabled, so any client that reaches the ports has full access.
 
 x-broker: &broker
@@ -34,6 +34,7 @@ x-environment: &environment
   TIMBERLINE_LISTEN__HTTP: 0.0.0.0:7073
   TIMBERLINE_LISTEN__KAFKA: 0.0.0.0:9092
   TIMBERLINE_KAFKA__REGISTRY_LISTEN: 0.0.0.0:8081
+  TIMBERLINE_KAFKA__REST_LISTEN: 0.0.0.0:8082
   TIMBERLINE_LISTEN__KAFKA_EXTERNAL: 0.0.0.0:19092
   TIMBERLINE_LISTEN__INSECURE: "true"
   TIMBERLINE_BOOTSTRAP: broker1:7071,broker2:7081,broker3:7091
@@ -56,6 +57,7 @@ services:
       - ${TIMBERLINE_HOST:-127.0.0.1}:7073:7073
       - ${TIMBERLINE_HOST:-127.0.0.1}:9092:19092
       - ${TIMBERLINE_HOST:-127.0.0.1}:7075:8081
+      - ${TIMBERLINE_HOST:-127.0.0.1}:7076:8082
     volumes: ["data1:/data"]
 
   broker2:
@@ -75,6 +77,7 @@ services:
       - ${TIMBERLINE_HOST:-127.0.0.1}:7083:7073
       - ${TIMBERLINE_HOST:-127.0.0.1}:9093:19092
       - ${TIMBERLINE_HOST:-127.0.0.1}:7085:8081
+      - ${TIMBERLINE_HOST:-127.0.0.1}:7086:8082
     volumes: ["data2:/data"]
 
   broker3:
@@ -94,6 +97,7 @@ services:
       - ${TIMBERLINE_HOST:-127.0.0.1}:7093:7073
       - ${TIMBERLINE_HOST:-127.0.0.1}:9094:19092
       - ${TIMBERLINE_HOST:-127.0.0.1}:7095:8081
+      - ${TIMBERLINE_HOST:-127.0.0.1}:7096:8082
     volumes: ["data3:/data"]
 
   prometheus:

@@ -49,6 +49,10 @@ security:
 registry:
   enabled: false
 
+# The HTTP API for records and queues, on port 8082 of the clients' service (docs/http-api.md).
+rest:
+  enabled: false
+
 # Tiered storage (docs/tiered-storage.md). Set other `tier.*` keys, such as tier.upload_rate, through `config`.
 tier:
   # s3://BUCKET/PREFIX, az://CONTAINER/PREFIX, gs://BUCKET/PREFIX, hdfs://HOST:PORT/PATH, or the mount path for `claim`, such as /tier.

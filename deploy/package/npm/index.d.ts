@@ -17,6 +17,8 @@ export interface Broker {
   readonly http: string;
   /** The URL of the first broker's schema registry. */
   readonly registryUrl: string;
+  /** The URL of the first broker's HTTP API for records and queues. */
+  readonly restUrl: string;
   /** Contains each broker's data and log until the brokers stop. */
   readonly dataDir: string;
   /** Kills a broker with SIGKILL. IDs start at 1, which is the default. */

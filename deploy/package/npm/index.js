@@ -49,6 +49,7 @@ async function startBroker({ brokers = 1, settings = {} } = {}) {
     grpc: ready.grpc,
     http: ready.http,
     registryUrl: ready.registry_url,
+    restUrl: ready.rest_url,
     dataDir: ready.data_dir,
     kill: (id = 1) => command(`kill ${Number(id)}`),
     restart: (id = 1) => command(`restart ${Number(id)}`),

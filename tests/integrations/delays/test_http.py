@@ -10,14 +10,17 @@ import ssl
 import subprocess
 import sys
 from contextlib import ExitStack, closing
-from http.client import HTTPSConnection
+from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 from selectors import EVENT_READ, DefaultSelector
+
+import pytest
 
 from tests.common.brokers import HTTP
 from tests.common.processes import ROOT, environment, http_get, wait_for
 from tests.integrations.delays.support import DELIVER_AT, now_ms
 from tests.integrations.registry.clients import decoded, producer, read, send
+from tests.integrations.registry.servers import call
 from tests.integrations.registry.servers import record
 
 
@@ -165,6 +168,31 @@ def test_large_bodies_and_many_polls_are_refused(cluster):
         assert http_get(cluster.port(1, HTTP), "/livez") == "ok\n"
         cluster.post("t", {})
         assert b" 408 " in slow.recv(100)
+
+
+def test_a_shutdown_answers_waiting_polls(start):
+    cluster = start(3)
+    cluster.create_topic("t", 3, {})
+    cluster.api("PUT /queues/t")
+    requests = [("GET", f"/topics/t/partitions/{number}/records?wait_ms=20000") for number in range(3)]
+    requests.append(("POST", "/queues/t/receive", '{"wait_ms": 20000}'))
+    with ExitStack() as stack:
+        polls = [stack.enter_context(closing(HTTPConnection("127.0.0.1", cluster.api_port(), 60))) for _ in requests]
+        for poll, request in zip(polls, requests, strict=True):
+            poll.request(*request)
+        assert cluster.values("t") == []
+        cluster.stop(1)
+        assert {poll.getresponse().status for poll in polls} <= {200, 503}
+
+
+@pytest.mark.parametrize("flags", [[], ["--brokers", "3"]])
+def test_the_test_broker_serves_the_api(flags):
+    with subprocess.Popen([os.environ["TIMBERLINE"], "server", "--ephemeral", *flags], stdout=subprocess.PIPE) as server:
+        try:
+            port = int(json.loads(server.stdout.readline())["rest_url"].removeprefix("http://127.0.0.1:"))
+            assert call(port, "GET", "/topics", None) == (200, [])
+        finally:
+            server.terminate()
 
 
 def test_the_server_matches_its_description(cluster, tmp_path):

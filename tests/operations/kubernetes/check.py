@@ -126,6 +126,13 @@ def promises():
         "allowPrivilegeEscalation": False, "readOnlyRootFilesystem": True, "capabilities": {"drop": ["ALL"]}})
     check("no token", pod["automountServiceAccountToken"] is False)
 
+    for api, port in (("registry", 8081), ("rest", 8082)):
+        variable, enabled = f"TIMBERLINE_KAFKA__{api.upper()}_LISTEN", render(f"{api}.enabled=true")
+        (serving,) = enabled["StatefulSet", "log-timberline"]["spec"]["template"]["spec"]["containers"]
+        check(f"{api} listens only if it is enabled", variable not in names and environment(serving)[variable] == f"0.0.0.0:{port}")
+        check(f"the service leads to {api}", {"name": api, "containerPort": port} in serving["ports"] and
+              {"name": api, "port": port, "targetPort": api} in enabled["Service", "log-timberline"]["spec"]["ports"])
+
 
 def secured():
     import base64

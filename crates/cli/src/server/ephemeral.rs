@@ -20,12 +20,13 @@ pub(super) const SETTINGS: [(&str, &str); 4] = [
     ("storage.journal_bytes", "4MiB"),
     ("storage.pool_bytes", "0B"),
 ];
-pub(super) const LISTENERS: [&str; 5] = [
+pub(super) const LISTENERS: [&str; 6] = [
     "listen.grpc",
     "listen.peer",
     "listen.http",
     "listen.kafka",
     "kafka.registry_listen",
+    "kafka.rest_listen",
 ];
 
 /// Completes when `parent` has exited. `PR_SET_PDEATHSIG` would also fire when only the thread that
@@ -63,6 +64,7 @@ pub(super) async fn serve(config: BrokerConfig) -> Result<(), Failure> {
         broker.grpc_addr(),
         broker.http_addr(),
         broker.registry_addr(),
+        broker.rest_addr(),
     );
     announce(&[entry], &config)?;
     broker.wait().await;
@@ -77,8 +79,9 @@ pub(super) fn describe(
     grpc: SocketAddr,
     http: SocketAddr,
     registry: Option<SocketAddr>,
+    rest: Option<SocketAddr>,
 ) -> Value {
-    json!({"id": id, "kafka": kafka, "grpc": grpc, "http": http, "registry": registry})
+    json!({"id": id, "kafka": kafka, "grpc": grpc, "http": http, "registry": registry, "rest": rest})
 }
 
 /// Prints the line that tells the parent that the brokers are ready.
@@ -94,11 +97,17 @@ pub(super) fn announce(brokers: &[Value], config: &BrokerConfig) -> Result<(), F
     } else {
         "http"
     };
+    let url = |listener| {
+        all(listener)
+            .first()
+            .map(|address| format!("{scheme}://{address}"))
+    };
     print_line(&json!({
         "kafka": all("kafka").join(","),
         "grpc": all("grpc").join(","),
         "http": all("http").first(),
-        "registry_url": all("registry").first().map(|address| format!("{scheme}://{address}")),
+        "registry_url": url("registry"),
+        "rest_url": url("rest"),
         "data_dir": config.storage.data_dir.to_string_lossy(),
         "pid": std::process::id(),
         "brokers": brokers,

@@ -39,9 +39,9 @@ pub(super) async fn run(
     let program = std::env::current_exe().map_err(failed)?;
     let mut reserved = Vec::new();
     let mut port = || reserve_port(&mut reserved).map_err(failed);
-    let (mut addresses, mut registries) = (Vec::new(), Vec::new());
+    let (mut addresses, mut apis) = (Vec::new(), Vec::new());
     for _ in 0..count {
-        registries.push(port()?);
+        apis.push((port()?, port()?));
         addresses.push(BrokerAddresses {
             grpc: port()?,
             peer: port()?,
@@ -55,16 +55,20 @@ pub(super) async fn run(
         ..ClusterOptions::new(&program, &config.storage.data_dir, count)
     };
     let mut specs = options.plan_at(&addresses);
-    for (spec, address) in specs.iter_mut().zip(&registries) {
-        spec.flags
-            .push(format!("--set=kafka.registry_listen={address}"));
+    for (spec, (registry, rest)) in specs.iter_mut().zip(&apis) {
+        spec.flags.extend([
+            format!("--set=kafka.registry_listen={registry}"),
+            format!("--set=kafka.rest_listen={rest}"),
+        ]);
     }
     let mut cluster = Cluster::start_all(&program, specs)?;
     wait_ready(&mut cluster, &config).await?;
     let brokers: Vec<_> = (1..)
         .zip(&addresses)
-        .zip(registries)
-        .map(|((id, at), registry)| describe(id, at.kafka, at.grpc, at.http, Some(registry)))
+        .zip(apis)
+        .map(|((id, at), (registry, rest))| {
+            describe(id, at.kafka, at.grpc, at.http, Some(registry), Some(rest))
+        })
         .collect();
     announce(&brokers, &config)?;
     let mut commands = read_commands().map_err(failed)?;

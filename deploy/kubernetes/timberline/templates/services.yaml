@@ -32,3 +32,6 @@ spec:
     {{- if (.Values.registry).enabled }}
     - {name: registry, port: 8081, targetPort: registry}
     {{- end }}
+    {{- if (.Values.rest).enabled }}
+    - {name: rest, port: 8082, targetPort: rest}
+    {{- end }}

@@ -94,6 +94,9 @@ spec:
             {{- if (.Values.registry).enabled }}
             - {name: TIMBERLINE_KAFKA__REGISTRY_LISTEN, value: "0.0.0.0:8081"}
             {{- end }}
+            {{- if (.Values.rest).enabled }}
+            - {name: TIMBERLINE_KAFKA__REST_LISTEN, value: "0.0.0.0:8082"}
+            {{- end }}
             - {name: TIMBERLINE_LISTEN__GRPC_ADVERTISE, value: "$(POD_NAME).{{ $domain }}:7071"}
             - {name: TIMBERLINE_LISTEN__PEER_ADVERTISE, value: "$(POD_NAME).{{ $domain }}:7072"}
             - {name: TIMBERLINE_LISTEN__KAFKA_ADVERTISE, value: "$(POD_NAME).{{ $domain }}:9092"}
@@ -129,6 +132,9 @@ spec:
             - {name: kafka, containerPort: 9092}
             {{- if (.Values.registry).enabled }}
             - {name: registry, containerPort: 8081}
+            {{- end }}
+            {{- if (.Values.rest).enabled }}
+            - {name: rest, containerPort: 8082}
             {{- end }}
           # Recovery reads what was written since the last checkpoint; a first start waits for the other seeds.
           startupProbe:

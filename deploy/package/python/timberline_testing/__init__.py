@@ -32,6 +32,8 @@ class Broker:
     http: str
     #: The URL of the first broker's schema registry.
     registry_url: str
+    #: The URL of the first broker's HTTP API for records and queues.
+    rest_url: str
     #: Contains each broker's data and log until the brokers stop.
     data_dir: Path
 
@@ -44,6 +46,7 @@ class Broker:
         ready = self._response()
         self.bootstrap_servers, self.grpc, self.http = ready["kafka"], ready["grpc"], ready["http"]
         self.registry_url = ready["registry_url"]
+        self.rest_url = ready["rest_url"]
         self.data_dir = Path(ready["data_dir"])
 
     def kill(self, broker_id: int = 1) -> None:
