@@ -174,10 +174,18 @@ pub(super) async fn enable(
         let has_source = delay_topics_of(&session.node.metadata.table(), &topic.name)
             .next()
             .is_some();
-        if let Err(error) = created
-            && !(error.reason == Some(Reason::TopicExists) && has_source)
-        {
-            return Err(error);
+        match created {
+            Err(error) if error.reason != Some(Reason::TopicExists) => return Err(error),
+            Err(_) if !has_source => {
+                let name = &topic.name;
+                return Err(ApiError::new(
+                    Reason::TopicExists,
+                    format!(
+                        "`{name}{SUFFIX}` exists, but does not deliver to `{name}`. Create the delay topic under another name: `timberline topic create NAME -p {partitions} --config {TARGET}={name}`, and then repeat this call with the longest delay"
+                    ),
+                ));
+            }
+            _ => {}
         }
     }
     find(
