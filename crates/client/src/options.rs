@@ -414,6 +414,9 @@ pub struct ConsumerOptions {
     pub verify_crc: bool,
     /// Maximum decompressed size of a batch in bytes. Default 128 MiB.
     pub max_decompressed_bytes: usize,
+    /// Also return the records that a topic's `delivery.delay.ms` still withholds, for tools that
+    /// inspect or compare logs. Older brokers ignore this option. Default false.
+    pub include_withheld: bool,
 }
 
 impl Default for ConsumerOptions {
@@ -425,6 +428,7 @@ impl Default for ConsumerOptions {
             offset_reset: OffsetReset::default(),
             verify_crc: true,
             max_decompressed_bytes: 128 << 20,
+            include_withheld: false,
         }
     }
 }
@@ -437,6 +441,7 @@ impl ConsumerOptions {
         offset_reset: OffsetReset,
         verify_crc: bool,
         max_decompressed_bytes: usize,
+        include_withheld: bool,
     }
 
     pub(crate) fn check(&self) -> Result<()> {

@@ -352,6 +352,7 @@ pub(super) async fn export(
         partition,
         offset,
         max_records: 1,
+        include_withheld: true,
         ..Default::default()
     };
     let record = match cluster.call(request.clone()).await {

@@ -62,6 +62,7 @@ pub(super) struct FetchStream<I> {
     inbound: I,
     hello_received: bool,
     isolation: Isolation,
+    include_withheld: bool,
     ended: Option<Option<Box<Status>>>,
     credit: i64,
     message_bytes: i64,
@@ -103,6 +104,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
             inbound,
             hello_received: false,
             isolation: Isolation::default(),
+            include_withheld: false,
             ended: None,
             credit: 0,
             next_key: 0,
@@ -181,6 +183,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         if hello.max_response_bytes > 0 {
             self.message_bytes = hello.max_response_bytes.min(MESSAGE_BYTES_MAX);
         }
+        self.include_withheld = hello.include_withheld;
         if hello.isolation() == timberline_proto::v1::Isolation::ReadCommitted {
             self.isolation = Isolation::Committed;
         }
@@ -200,6 +203,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
             offset: assign.offset,
             any_replica: assign.any_replica,
             isolation: self.isolation,
+            include_withheld: self.include_withheld,
         };
         let open = move |session: &Session| session.read(&topic, partition, options).map(Box::new);
         let opened = open(&self.session);

@@ -105,6 +105,7 @@ pub(super) async fn read(call: &Call<'_>, topic: &str, partition: i32) -> Result
         max_records: query.bounded("max_records", 100, 1, 10_000)?,
         max_bytes: query.bounded("max_bytes", 1 << 20, 1, 3 << 20)?.into(),
         max_wait_ms: 0,
+        include_withheld: false,
         isolation: isolation.into(),
         offset: match query.text("offset") {
             None | Some("earliest") => {

@@ -72,6 +72,7 @@ async fn run_stream(
         kind: Some(RequestKind::Hello(v1::FetchHello {
             hello: Some(hello(client.options())),
             isolation: isolation.into(),
+            include_withheld: options.include_withheld,
             max_response_bytes: options.max_response_bytes as i64,
         })),
     };

@@ -820,6 +820,9 @@ pub struct FetchHello {
     /// broker's default.
     #[prost(int64, tag = "3")]
     pub max_response_bytes: i64,
+    /// Also returns the records that a topic's `delivery.delay.ms` still withholds.
+    #[prost(bool, tag = "4")]
+    pub include_withheld: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchAssign {
@@ -948,6 +951,9 @@ pub struct FetchOnceRequest {
     pub max_wait_ms: i64,
     #[prost(enumeration = "Isolation", tag = "7")]
     pub isolation: i32,
+    /// As in `FetchHello`.
+    #[prost(bool, tag = "8")]
+    pub include_withheld: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FetchOnceResponse {

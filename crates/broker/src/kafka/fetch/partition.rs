@@ -110,6 +110,7 @@ impl FetchPartition {
         let reading = ReadOptions {
             offset: self.params.offset,
             any_replica: self.params.version >= FOLLOWER_FETCH_VERSION,
+            include_withheld: false,
             isolation: match self.params.read_committed {
                 true => Isolation::Listed,
                 false => Isolation::Uncommitted,

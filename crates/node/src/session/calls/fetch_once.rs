@@ -119,6 +119,7 @@ async fn fetch_locally(
     let reading = ReadOptions {
         offset: bounds.offset,
         any_replica: false,
+        include_withheld: request.include_withheld,
         isolation: match request.isolation() {
             v1::Isolation::ReadCommitted => Isolation::Committed,
             _ => Isolation::Uncommitted,

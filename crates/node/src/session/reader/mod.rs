@@ -58,6 +58,8 @@ pub struct ReadOptions {
     pub any_replica: bool,
     /// The isolation level.
     pub isolation: Isolation,
+    /// Whether the reader ignores the topic's delay.
+    pub include_withheld: bool,
 }
 
 /// The result of polling a reader.
@@ -108,6 +110,7 @@ pub struct Reader {
     /// Set for a consumer, whose reads count in the metrics and in `group explain`.
     fetcher: Option<Fetcher>,
     isolation: Isolation,
+    include_withheld: bool,
     /// Aborted transactions not yet taken, for [`Isolation::Listed`].
     aborted: Vec<AbortedTransaction>,
     /// Aborted transactions that were looked up on disk.
@@ -205,6 +208,7 @@ impl Reader {
             end_confirmed: false,
             fetcher: None,
             isolation: options.isolation,
+            include_withheld: options.include_withheld,
             aborted: Vec::new(),
             looked_up: None,
             disk_read: None,
@@ -254,8 +258,12 @@ impl Reader {
 
     /// The end of the log at the reader's isolation level, without records that a delay withholds.
     pub fn end(&self) -> i64 {
-        self.partition
-            .readable_end(&self.topic, self.isolation != Isolation::Uncommitted)
+        let is_committed = self.isolation != Isolation::Uncommitted;
+        match self.include_withheld {
+            true if is_committed => self.ends().stable,
+            true => self.ends().high_watermark,
+            false => self.partition.readable_end(&self.topic, is_committed),
+        }
     }
 
     /// The aborted transactions among the records read, for clients that filter them out
@@ -406,7 +414,7 @@ impl Reader {
         }
         let (mut batches, aborted) = loaded.fetched.take(max_bytes);
         let released = self.partition.released(&self.topic).unwrap_or(0).max(from);
-        if released < loaded.fetched.offset() {
+        if !self.include_withheld && released < loaded.fetched.offset() {
             batches.retain(|batch| {
                 released > from
                     && BatchHeader::decode(batch).is_ok_and(|header| header.base_offset < released)

@@ -122,6 +122,8 @@ async fn receive_at(
             topic: Some(named(&large.topic)),
             partition: large.partition,
             offset: receipt.offset,
+            // The job is already locked, even if the topic's delay has grown since.
+            include_withheld: true,
             ..FetchOnceRequest::default()
         };
         let record = session
