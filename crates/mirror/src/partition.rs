@@ -8,6 +8,7 @@ mod at_offsets;
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -85,8 +86,8 @@ pub(crate) struct Partition {
     pub(crate) number: i32,
     pub(crate) positions: Positions,
     pub(crate) copied: u64,
-    /// How many of those are in the last offset-preserving write, which may still be rejected.
-    last_write_records: u64,
+    /// How many of those the last offset-preserving write has yet to append. They may still be rejected.
+    unwritten: Arc<AtomicU64>,
     pub(crate) missed: u64,
     /// The number of records that were skipped and reported because they cannot be copied.
     pub(crate) skipped: u64,
@@ -133,7 +134,7 @@ impl Partition {
             number,
             positions,
             copied: 0,
-            last_write_records: 0,
+            unwritten: Arc::default(),
             missed: 0,
             skipped: 0,
             ends: None,
@@ -575,7 +576,7 @@ impl Partition {
             .as_ref()
             .is_err_and(|error| error.reason().is_some() && !error.is_retriable())
         {
-            self.copied -= std::mem::take(&mut self.last_write_records);
+            self.copied -= self.unwritten.swap(0, Ordering::Relaxed);
         }
         match done {
             Ok(at) if at == target_offset => {}

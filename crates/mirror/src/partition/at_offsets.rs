@@ -2,10 +2,11 @@
 //! those without a record.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use timberline_client::{Admin, Error as ClientError, Reason, TrimTarget};
-use timberline_record::{Batch, BatchBuilder, BatchOptions, Limits, Record};
+use timberline_record::{Batch, BatchBuilder, BatchHeader, BatchOptions, Limits, Record};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -110,7 +111,6 @@ impl Partition {
         if !self.sent.is_empty() || self.halted.is_some() {
             return Ok(());
         }
-        self.last_write_records = 0;
         let mut batches = Batches {
             done: Vec::new(),
             end,
@@ -178,7 +178,6 @@ impl Partition {
         }) {
             None => {
                 self.copied += 1;
-                self.last_write_records += 1;
                 self.positions.copied(record.offset);
             }
             Some(reason) => {
@@ -207,8 +206,10 @@ impl Partition {
         let (admin, topic, partition) =
             (target.admin.clone(), Arc::clone(&self.topic), self.number);
         let last = batches.end - 1;
+        let unwritten = Arc::clone(&self.unwritten);
+        unwritten.store(record_count(&batches.done), Ordering::Relaxed);
         let sending = tokio::spawn(async move {
-            append(&admin, &topic, partition, &batches.done).await?;
+            append(&admin, &topic, partition, &batches.done, &unwritten).await?;
             drop(permit);
             if log_start.is_some() {
                 let trim = [TrimTarget {
@@ -232,11 +233,17 @@ impl Partition {
     }
 }
 
+fn record_count(batches: &[Bytes]) -> u64 {
+    let headers = batches.iter().flat_map(|batch| BatchHeader::decode(batch));
+    headers.map(|header| header.record_count as u64).sum()
+}
+
 async fn append(
     admin: &Admin,
     topic: &str,
     partition: i32,
     mut batches: &[Bytes],
+    unwritten: &AtomicU64,
 ) -> Result<(), ClientError> {
     let mut resent = 0;
     while !batches.is_empty() {
@@ -250,7 +257,10 @@ async fn append(
             });
         let (call, rest) = batches.split_at(fitting.count().max(1));
         match admin.append_copy(topic, partition, call).await {
-            Ok(_) => batches = rest,
+            Ok(_) => {
+                unwritten.fetch_sub(record_count(call), Ordering::Relaxed);
+                batches = rest;
+            }
             // A new topic or a higher limit may not have reached every broker.
             Err(error)
                 if resent < RESEND_MAX
