@@ -71,7 +71,9 @@ async fn read(
     partition: i32,
     offset: i64,
 ) -> Result<Option<(Option<Bytes>, Option<Bytes>)>, Error> {
-    let mut consumer = client.consumer(ConsumerOptions::default()).await?;
+    let mut consumer = client
+        .consumer(ConsumerOptions::default().include_withheld(true))
+        .await?;
     let from = Position::Offset(offset);
     consumer.assign(topic, partition, from).await?;
     match timeout(READ_TIMEOUT, consumer.recv_batch()).await {

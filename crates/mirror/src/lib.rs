@@ -114,8 +114,7 @@ pub struct Mirror {
     /// Partitions for which copying has not started, because no leader in the target cluster has
     /// reported their offsets.
     not_started: BTreeSet<(Arc<str>, i32)>,
-    /// Topics whose copy has a delay, and did not return the records after a checkpoint.
-    withheld: BTreeSet<Arc<str>>,
+
     /// Partitions that this mirror cannot copy, with the reasons.
     abandoned: BTreeMap<(Arc<str>, i32), String>,
     /// When each partition was first missing from the source.
@@ -187,7 +186,6 @@ impl Mirror {
             stop,
             partitions: BTreeMap::new(),
             not_started: BTreeSet::new(),
-            withheld: BTreeSet::new(),
             abandoned: BTreeMap::new(),
             missing: BTreeMap::new(),
             retired_counts: RecordCounts::default(),
@@ -401,13 +399,9 @@ impl Mirror {
             problems.insert(format!("{}/{} {reason}", partition.topic, partition.number));
         }
         for (topic, number) in &self.not_started {
-            let reason = match self.withheld.contains(topic) {
-                true => {
-                    "resumes when the target returns the last copied records, which delivery.delay.ms withholds"
-                }
-                false => "has no leader in the target cluster",
-            };
-            problems.insert(format!("{topic}/{number} {reason}"));
+            problems.insert(format!(
+                "{topic}/{number} has no leader in the target cluster, or cannot be read there"
+            ));
         }
         // Report only problems that last two passes, to ignore ordinary leader changes.
         let lasting = problems.intersection(&self.problems);

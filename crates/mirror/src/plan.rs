@@ -42,7 +42,8 @@ impl Mirror {
     pub async fn plan(&mut self) -> Result<Plan, Error> {
         let view = self.source.fetch_metadata().await?;
         self.check_requested_topics(&view)?;
-        self.note_omitted_delays(&view).await;
+        let omitted = self.omitted_delays(&view).await?;
+        self.notes.extend(omitted);
         let mut plan = Plan::default();
         for (name, topic) in &view.topics {
             if !self.options.includes(name, topic.is_internal) {
@@ -80,20 +81,25 @@ impl Mirror {
         Ok(plan)
     }
 
-    /// Reports a selection that separates a topic from its delay topic, if that has the usual name.
-    pub(crate) async fn note_omitted_delays(&mut self, view: &SourceMetadata) {
-        for name in view.topics.keys() {
-            if let Some(target) = name.strip_suffix("-delayed")
-                && self.options.includes(name, false) != self.options.includes(target, false)
-                && self
-                    .source
-                    .settings(name)
-                    .await
-                    .is_ok_and(|source| settings::is_delay_topic(&source))
-            {
-                self.notes.push(format!("{name} has the scheduled records of {target}, but one of the two is not selected"));
-            }
+    /// Describes each delay topic that the selection separates from its target.
+    pub(crate) async fn omitted_delays(
+        &mut self,
+        view: &SourceMetadata,
+    ) -> Result<Vec<String>, Error> {
+        let is_selected = |name: &str| self.options.includes(name, false);
+        let topics = view.topics.iter().filter(|(_, topic)| !topic.is_internal);
+        let names = Vec::from_iter(topics.map(|(name, _)| &**name));
+        if names.iter().all(|name| is_selected(name)) {
+            return Ok(Vec::new());
         }
+        let targets = self
+            .source
+            .setting_of_each(&names, settings::TARGET)
+            .await?;
+        let separated = targets.into_iter().filter(|(name, target)| {
+            view.topics.contains_key(&**target) && is_selected(name) != is_selected(target)
+        });
+        Ok(separated.map(|(name, target)| format!("{name} has the scheduled records of {target}, but one of the two is not selected")).collect())
     }
 
     /// Determines how a topic's copy will differ from the source.
@@ -153,7 +159,7 @@ impl Mirror {
             }
             Err(error) => return Err(error.into()),
         };
-        found.extend(settings::size_limit_note(&source));
+        found.extend(settings::caveats(&source));
         self.differences.add(name, found);
         Ok(())
     }

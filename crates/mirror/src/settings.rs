@@ -22,6 +22,7 @@ const ALWAYS_COPIED: [&str; 4] = [CLEANUP, MESSAGE_BYTES, "retention.bytes", "re
 /// majority.
 const IN_SYNC: &str = "min.insync.replicas";
 const PAUSED: &str = "delivery.paused";
+pub(crate) const TARGET: &str = "delivery.target";
 /// Every topic accepts records of this size.
 const MESSAGE_BYTES_MIN: usize = 64;
 /// Durations longer than this count as unlimited.
@@ -99,7 +100,7 @@ pub(crate) fn replace_empty_policy(settings: &mut [Setting]) {
 }
 
 pub(crate) fn is_delay_topic(settings: &[Setting]) -> bool {
-    value_of(settings, "delivery.target").is_some_and(|name| !name.is_empty())
+    value_of(settings, TARGET).is_some_and(|name| !name.is_empty())
 }
 
 /// Why a delay topic's records cannot follow those of its predecessor.
@@ -357,7 +358,7 @@ pub(crate) fn differences(source: &[Setting], target: &[ConfigEntry]) -> Vec<Str
             _ if key == PAUSED && is_delay_topic(source) => Some(
                 match target
                     .iter()
-                    .any(|entry| entry.key == "delivery.target" && !entry.value.is_empty())
+                    .any(|entry| entry.key == TARGET && !entry.value.is_empty())
                 {
                     true => "the copy is not paused, so both clusters may deliver its records",
                     false => "the copy is not a delay topic, so it never delivers its records",
@@ -451,8 +452,15 @@ fn value_of<'a>(source: &'a [Setting], key: &str) -> Option<&'a str> {
     item.map(|item| item.value.as_str())
 }
 
+/// Warns of settings that are copied, but have another effect on a copy.
+pub(crate) fn caveats(source: &[Setting]) -> Vec<String> {
+    let delay = value_of(source, "delivery.delay.ms").filter(|ms| *ms != "0");
+    let delay = delay.map(|ms| format!("delivery.delay.ms={ms}: a record is copied only after this delay, and a delay of the copy starts anew"));
+    size_limit_note(source).into_iter().chain(delay).collect()
+}
+
 /// Warns that the same `retention.bytes` can keep fewer records of a copy.
-pub(crate) fn size_limit_note(source: &[Setting]) -> Option<String> {
+fn size_limit_note(source: &[Setting]) -> Option<String> {
     let bytes: u64 = value_of(source, "retention.bytes")?.parse().ok()?;
     let deletes = value_of(source, CLEANUP).is_none_or(|policy| policy.contains(DELETE));
     deletes.then(|| {

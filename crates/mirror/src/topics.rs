@@ -44,7 +44,8 @@ impl Mirror {
     pub(crate) async fn sync_topics(&mut self, view: &SourceMetadata) -> Result<(), Error> {
         if !self.startup_checks_done {
             self.check_requested_topics(view)?;
-            self.note_omitted_delays(view).await;
+            let omitted = self.omitted_delays(view).await?;
+            self.notes.extend(omitted);
             self.await_stable_ends(&self.recently_copied().await?)
                 .await?;
             let deleted = self.deleted_topics(view).await?;
@@ -127,7 +128,7 @@ impl Mirror {
                 };
                 let risks = |source: &[settings::Setting]| {
                     let defaults = settings::shorter_defaults(source, &target).into_iter();
-                    defaults.chain(settings::size_limit_note(source))
+                    defaults.chain(settings::caveats(source))
                 };
                 let reported = Vec::from_iter(risks(known));
                 notes.extend(risks(&now).filter(|risk| !reported.contains(risk)));
@@ -236,7 +237,7 @@ impl Mirror {
                     let mut risks =
                         settings::shorter_defaults(&source_settings, &target_topic.config);
                     risks.extend(settings::alterations(&target_topic.config));
-                    risks.extend(settings::size_limit_note(&source_settings));
+                    risks.extend(settings::caveats(&source_settings));
                     self.differences.add(name, risks);
                     self.note_compaction(name, &source_settings);
                     self.settings.insert(Arc::clone(name), source_settings);
@@ -255,7 +256,7 @@ impl Mirror {
                 self.note_compaction(name, &source_settings);
                 let created = admin.describe_topic(name).await?;
                 let mut risks = settings::shorter_defaults(&source_settings, &created.config);
-                risks.extend(settings::size_limit_note(&source_settings));
+                risks.extend(settings::caveats(&source_settings));
                 self.differences.add(name, risks);
                 self.settings.insert(Arc::clone(name), source_settings);
                 Ok(created)
@@ -363,9 +364,6 @@ impl Mirror {
                     let from = positions.target.max(state.log_start_offset);
                     let read = read(&self.client, name, state.partition, from, written).await?;
                     if read.is_none() {
-                        if value("delivery.delay.ms").is_some_and(|ms| ms != "0") {
-                            self.withheld.insert(Arc::clone(name));
-                        }
                         continue;
                     }
                     read
@@ -452,7 +450,9 @@ async fn read(
     mut from: i64,
     mut written: UncheckpointedRecords,
 ) -> Result<Option<UncheckpointedRecords>, Error> {
-    let mut consumer = client.consumer(ConsumerOptions::default()).await?;
+    let mut consumer = client
+        .consumer(ConsumerOptions::default().include_withheld(true))
+        .await?;
     consumer
         .assign(topic, partition, Position::Offset(from))
         .await?;

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from confluent_kafka import KafkaError
 
-from tests.common.brokers import GRPC, KAFKA
-from tests.common.processes import spawn, wait_for
+from tests.common.brokers import GRPC, HTTP, KAFKA
+from tests.common.processes import http_get, spawn, wait_for
 from tests.integrations.delays.support import DELIVER_AT, after, now_ms
 from tests.integrations.registry.clients import CONTENT, decoded, framed, producer, send
 
@@ -209,6 +209,47 @@ def test_a_stopping_mirror_copies_a_new_delay(start, tmp_path):
     assert target.query("delay", "show", "t")["delay_ms"] == 5000
 
 
+def test_a_killed_mirror_resumes_while_its_copy_is_withheld(start, tmp_path):
+    source, target = start(), start()
+    source.create_topic("t", 1, {})
+    target.create_topic("t", 1, {"delivery.delay.ms": DAY_MS})
+    source.post("t", {"value": "first"})
+    mirror = ["mirror", "--from", source.addresses(KAFKA)]
+    with spawn([target.binary, *mirror, "--bootstrap", target.addresses(GRPC)], tmp_path / "mirror.log", {}) as killed:
+        try:
+            wait_for("the copy", lambda: target.api("GET /topics/t/delays")["withheld"], 60, 0.02)
+        finally:
+            killed.kill()
+    source.post("t", {"value": "second"})
+    target.command(*mirror, "--until-end")
+    target.command(*mirror, "--verify")
+    assert target.values("t") == []
+    target.command("topic", "config", "t", "--set", "delivery.delay.ms=1")
+    target.await_values("t", "first", "second")
+
+
+def test_a_mirror_reports_delays_that_it_cannot_preserve(start):
+    source, target = start(), start()
+    source.create_topic("t", 1, {})
+    source.create_topic("later", 1, {"delivery.target": "t"})
+    source.create_topic("fixed", 1, {"delivery.delay.ms": DAY_MS})
+    mirror = ["mirror", "--from", source.addresses(KAFKA)]
+    for mode in ("--dry-run", "--until-end", "--verify"):
+        result = target.run(*mirror, mode, "--topic", "t")
+        assert "later has the scheduled records of t" in result.stdout + result.stderr
+    plan = target.run(*mirror, "--dry-run", "--topic", "fixed").stdout
+    assert "starts anew" in plan
+    assert "not selected" not in plan
+
+
+def test_delays_can_be_enabled_if_the_usual_name_is_taken(cluster):
+    cluster.create_topic("t", 2, {})
+    cluster.create_topic("t-delayed", 1, {})
+    advice = cluster.run("delay", "enable", "t").stderr.split("`timberline ")[1].split("`")[0]
+    cluster.command(*advice.split())
+    assert cluster.query("delay", "enable", "t")["delay_topic"] == "NAME"
+
+
 def test_a_restore_continues_from_its_point(start, tmp_path):
     cluster = start(1, {"tier.url": tmp_path, "backup.pause_max": "1s"})
     half_delivered(cluster)
@@ -256,6 +297,7 @@ def test_evicted_records_are_withheld(start, tmp_path):
     cluster.await_uploads("t")
     cluster.command("topic", "config", "t", "--set", f"delivery.delay.ms={now_ms() - between}")
     cluster.await_values("t", "old")
+    assert json.loads(http_get(cluster.port(1, HTTP), "/console/api/topics/t/records/0/1"))["value"] == "new"
 
 
 @pytest.mark.skipif(not FAKETIME, reason="libfaketime is not installed")

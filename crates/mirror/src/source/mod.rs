@@ -1,5 +1,6 @@
 //! A minimal Kafka client for the source cluster.
 
+mod configuration;
 mod connection;
 mod login;
 pub(crate) mod records;
@@ -9,15 +10,14 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use timberline_kafka::messages::{
-    describe_acls, describe_client_quotas, describe_configs, describe_producers,
-    describe_share_group_offsets, describe_user_scram_credentials, fetch, find_coordinator,
-    list_groups, list_offsets, list_transactions, metadata, offset_fetch,
+    describe_acls, describe_client_quotas, describe_producers, describe_share_group_offsets,
+    describe_user_scram_credentials, fetch, find_coordinator, list_groups, list_offsets,
+    list_transactions, metadata, offset_fetch,
 };
 
 use timberline_record::Record;
 
 use crate::Error;
-use crate::settings::{Origin, Setting, pause_delivery, replace_empty_policy};
 
 pub use connection::Connection;
 pub use login::{Access, Login};
@@ -45,15 +45,6 @@ mod version {
 
 /// The broker ID used until the real one is known.
 const UNKNOWN_BROKER: i32 = -1;
-/// Kafka's configuration resource type for topics.
-const TOPIC: i8 = 2;
-/// The resource type for groups, and the source of a value that is set on a group.
-const GROUP: i8 = 32;
-const SET_ON_GROUP: i8 = 8;
-/// Kafka's `ConfigSource` codes for a topic override and for the built-in default. The codes
-/// between them denote broker settings.
-const SET_ON_TOPIC: i8 = 1;
-const BUILT_IN_DEFAULT: i8 = 5;
 /// The wildcard in ACL filters.
 const ANY: i8 = 1;
 /// The isolation level that excludes records of open and aborted transactions.
@@ -361,59 +352,6 @@ impl Source {
         let response = connection.request(request, known).await?;
         self.return_connection(connection);
         Ok(response)
-    }
-
-    /// Fetches a topic's effective configuration.
-    pub(crate) async fn settings(&mut self, topic: &str) -> Result<Vec<Setting>, Error> {
-        let mut settings = self.configuration(TOPIC, topic).await?;
-        replace_empty_policy(&mut settings);
-        pause_delivery(&mut settings);
-        Ok(settings)
-    }
-
-    /// Fetches a group's effective configuration. Explicit values have [`Origin::Topic`].
-    pub(crate) async fn group_settings(&mut self, group: &str) -> Result<Vec<Setting>, Error> {
-        self.configuration(GROUP, group).await
-    }
-
-    async fn configuration(
-        &mut self,
-        resource_type: i8,
-        name: &str,
-    ) -> Result<Vec<Setting>, Error> {
-        let request = describe_configs::Request {
-            resources: vec![describe_configs::DescribeConfigsResource {
-                resource_type,
-                resource_name: name.to_owned(),
-                configuration_keys: None,
-            }],
-            ..describe_configs::Request::default()
-        };
-        let any = self.any_broker()?;
-        let response = self
-            .send_request(any, &request, version::DESCRIBE_CONFIGS)
-            .await?;
-        let response = response.results.into_iter().next().unwrap_or_default();
-        check(
-            match resource_type {
-                TOPIC => "the request for a topic's configuration",
-                _ => "the request for a group's configuration",
-            },
-            response.error_code,
-        )?;
-        let setting = |item: describe_configs::DescribeConfigsResourceResult| {
-            let origin = match item.config_source {
-                SET_ON_TOPIC | SET_ON_GROUP => Origin::Topic,
-                BUILT_IN_DEFAULT => Origin::BuiltIn,
-                _ => Origin::Brokers,
-            };
-            Some(Setting {
-                key: item.name,
-                value: item.value?,
-                origin,
-            })
-        };
-        Ok(response.configs.into_iter().filter_map(setting).collect())
     }
 
     /// Fetches all ACLs.

@@ -74,6 +74,7 @@ impl Mirror {
     ) -> Result<Verification, Error> {
         let mut view = self.source.fetch_metadata().await?;
         self.check_requested_topics(&view)?;
+        let notes = self.omitted_delays(&view).await?;
         view.topics
             .retain(|name, topic| self.options.includes(name, topic.is_internal));
         let renumbered = self
@@ -86,7 +87,10 @@ impl Mirror {
                 Some(((checkpoint.topic.into(), checkpoint.partition), positions))
             });
         let mut run = Run {
-            result: Verification::default(),
+            result: Verification {
+                notes,
+                ..Verification::default()
+            },
             report: &mut report,
             renumbered: renumbered.collect(),
         };

@@ -161,7 +161,9 @@ impl Logs for Readers<'_> {
             let consumer = match &mut self.consumer {
                 Some(consumer) => consumer,
                 unopened => {
-                    let options = ConsumerOptions::default().isolation(Isolation::ReadCommitted);
+                    let options = ConsumerOptions::default()
+                        .include_withheld(true)
+                        .isolation(Isolation::ReadCommitted);
                     let mut consumer = self.client.consumer(options).await?;
                     consumer
                         .assign(self.topic, self.partition, Position::Offset(cursor.next))
