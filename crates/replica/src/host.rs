@@ -74,6 +74,11 @@ pub trait Host {
         false
     }
 
+    /// Whether a majority of the brokers has agreed on the time.
+    fn has_agreed_time(&self) -> bool {
+        true
+    }
+
     /// The waiter's entry was appended.
     fn appended(&mut self, _waiter: &mut Self::Waiter) {}
     /// Sends the response.

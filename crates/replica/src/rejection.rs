@@ -48,6 +48,8 @@ pub enum Rejection {
     },
     /// The partition is still being restored.
     Loading,
+    /// The topic's delay would count from an append time that may be wrong.
+    TimeUnknown,
     /// The batch is invalid.
     Record(timberline_record::Error),
     /// The Raft group rejected the proposal.
@@ -88,7 +90,7 @@ impl Rejection {
         match self {
             Rejection::NotLeader(_) | Rejection::Early { .. } | Rejection::Group(_) => true,
             Rejection::Released | Rejection::Poisoned(_) | Rejection::Stopping => true,
-            Rejection::Loading => true,
+            Rejection::Loading | Rejection::TimeUnknown => true,
             Rejection::Transaction(_, TransactionFault::Outside) => false,
             Rejection::Transaction(..) => true,
             Rejection::Sequence(..) | Rejection::Record(_) => false,

@@ -148,6 +148,8 @@ pub struct LogConfig {
     pub retention_ms: Option<u64>,
     /// If set, `retention_ms` deletes no segment sooner than this after its last append.
     pub retention_min_ms: Option<u64>,
+    /// Whether readers get records only after a delay; see [`crate::RaftLog::removable_below`].
+    pub is_delayed: bool,
     /// Producers idle for this many ms expire when a segment is sealed.
     pub producer_expiry_ms: u64,
     /// Whether this log's entries can free disk space, and may therefore use the reserved space.
@@ -165,6 +167,7 @@ impl Default for LogConfig {
             retention_bytes: None,
             superseded_below: 0,
             retention_min_ms: None,
+            is_delayed: false,
             retention_ms: Some(7 * 24 * 3_600_000),
             producer_expiry_ms: 24 * 3_600_000,
             makes_space: false,

@@ -40,6 +40,8 @@ pub struct Records {
     withheld_below: AtomicI64,
     /// The highest log start offset in the log's entries, committed or not.
     proposed_start: AtomicI64,
+    /// See [`crate::RaftLog::removable_below`].
+    pub(crate) removable_below: AtomicI64,
 }
 
 impl Records {
@@ -52,6 +54,7 @@ impl Records {
             last_abort: AtomicI64::new(-1),
             withheld_below: AtomicI64::new(0),
             proposed_start: AtomicI64::new(0),
+            removable_below: AtomicI64::new(0),
         }
     }
 

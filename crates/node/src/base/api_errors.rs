@@ -154,6 +154,12 @@ pub(crate) fn loading() -> ApiError {
     ApiError::new(Reason::NoLeader, message).with_retry_after(RETRY_AFTER_TRANSFER)
 }
 
+/// `NO_LEADER` for a delayed record, so that clients retry.
+pub(crate) fn time_unknown() -> ApiError {
+    let message = "a delay needs the cluster time, but the brokers' clocks do not agree; see `timberline cluster health`";
+    ApiError::new(Reason::NoLeader, message).with_retry_after(RETRY_AFTER_TRANSFER)
+}
+
 /// `PRODUCER_FENCED` for a producer of the cluster that was restored.
 pub(crate) fn fenced_by_restore(producer: i64) -> ApiError {
     let message = "the cluster was restored since this producer started; restart the producer";

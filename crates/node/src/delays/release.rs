@@ -5,17 +5,20 @@ use std::time::Duration;
 
 use timberline_state::delays::release::Release;
 use timberline_tier::History;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Delayed, Delays, NO_AGREED_TIME, TICK};
 use crate::replication::partition::Signal;
 
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
+/// Readers get this long for a released record, even if the topic's settings give them no time.
+const GRACE_MIN: Duration = Duration::from_secs(5);
 
 /// Runs until the delay changes or the replica is removed.
 pub(super) async fn run(delays: &Arc<Delays>, replica: &Arc<Delayed>, delay_ms: i64) {
     let (mut release, signal, partition) =
         (Release::new(delay_ms), Signal::new(), &replica.partition);
+    let (mut sampled_at, mut sampled_end) = (Instant::now(), 0);
     while replica.is_hosted() && replica.topic.config.load().delivery.delay_ms == delay_ms {
         let (delays, shared) = (Arc::clone(delays), Arc::clone(replica));
         let advanced = replica
@@ -30,6 +33,11 @@ pub(super) async fn run(delays: &Arc<Delays>, replica: &Arc<Delayed>, delay_ms: 
             break;
         };
         release = advanced;
+        let grace = Duration::from_millis(replica.topic.config.load().release_grace_ms());
+        if sampled_at.elapsed() >= grace.max(GRACE_MIN) {
+            partition.log.set_removable_below(sampled_end);
+            (sampled_at, sampled_end) = (Instant::now(), release.end());
+        }
         match wait_ms {
             Some(ms) => {
                 sleep(Duration::from_millis(ms.unsigned_abs()).clamp(INTERVAL_MIN, TICK)).await
@@ -43,6 +51,7 @@ pub(super) async fn run(delays: &Arc<Delays>, replica: &Arc<Delayed>, delay_ms: 
             }
         }
     }
+    partition.log.set_removable_below(0);
     partition.advanced();
 }
 
@@ -57,7 +66,8 @@ fn advance(
     let partition = &replica.partition;
     let (ends, local_start) = (partition.ends(), partition.log.segments().local_start());
     let now = delays.time_for(delay_ms);
-    let mut problem = now.1.is_none().then(|| NO_AGREED_TIME.to_owned());
+    let time_problem = now.1.is_none().then(|| NO_AGREED_TIME.to_owned());
+    let mut problem = time_problem.clone();
     let mut time_of = |offset| {
         log.append_time_of(offset)
             .inspect_err(|error| problem = Some(error.to_string()))
@@ -77,6 +87,7 @@ fn advance(
     if problem.is_none() || release.end() > 0 {
         partition.release(delay_ms, release.end());
     }
-    *replica.problem.lock() = problem;
+    // Without a time, the replica also rejects writes.
+    *replica.problem.lock() = problem.or(time_problem);
     wait_ms
 }

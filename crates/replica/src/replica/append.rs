@@ -87,6 +87,9 @@ impl<O: Host> Replica<O> {
         if !options.is_restored && context.host.is_loading(&self.partition) {
             return Err(Rejection::Loading);
         }
+        if !context.host.has_agreed_time() && self.log().config().is_delayed {
+            return Err(Rejection::TimeUnknown);
+        }
         let log_append_time = options.log_append_time;
         let header = *batch.header();
         let log = self.log();

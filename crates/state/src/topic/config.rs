@@ -664,6 +664,20 @@ impl TopicConfig {
         self
     }
 
+    /// The time that readers get for a record that is released late. It is short enough not to
+    /// postpone the removal of a punctual one.
+    pub fn release_grace_ms(&self) -> u64 {
+        const GRACE_MS_MAX: u64 = 1_800_000;
+        let lag_ms = self.compaction.map(|settings| settings.lag_ms_min);
+        let kept_ms = self
+            .retention_ms
+            .into_iter()
+            .chain(lag_ms)
+            .min()
+            .unwrap_or(0);
+        GRACE_MS_MAX.min(kept_ms.saturating_sub(self.delivery.delay_ms.unsigned_abs()) / 2)
+    }
+
     /// How long a delayed record is kept after its append, however old its timestamp is.
     pub fn retention_min_ms(&self) -> Option<u64> {
         self.retention_ms.filter(|_| self.delivery.delay_ms > 0)

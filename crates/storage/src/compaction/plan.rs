@@ -145,7 +145,7 @@ fn compactable_end(
         let is_young = policy.lag_ms_min > 0 && !ages.is_over(last.time_ms, policy.lag_ms_min);
         let is_lacked =
             last.index > all_have && (can_wait || !ages.is_over(last.time_ms, LAGGING_MS_MAX));
-        if last.next_offset > stable || is_young || is_lacked {
+        if last.next_offset > stable.min(log.removable_below()) || is_young || is_lacked {
             break;
         }
         dirty += file.bytes_from(seen);

@@ -1,6 +1,7 @@
 //! Retention by time and size, and segment rolling.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::{LogState, RaftLog};
 use crate::Ages;
@@ -34,6 +35,22 @@ impl RaftLog {
         }
     }
 
+    /// The offset from which retention and compaction leave a delayed log alone. Ages do not suffice,
+    /// because a broker that does not know the time releases records late.
+    pub fn removable_below(&self) -> i64 {
+        match self.config().is_delayed {
+            true => self.records().removable_below.load(Ordering::Acquire),
+            false => i64::MAX,
+        }
+    }
+
+    /// Sets [`RaftLog::removable_below`], which is 0 after a start.
+    pub fn set_removable_below(&self, offset: i64) {
+        self.records()
+            .removable_below
+            .store(offset, Ordering::Release);
+    }
+
     /// Returns the log start that retention requires, or `None` if nothing has expired. The leader
     /// proposes it with [`RaftLog::append_log_start`]. The newest segment expires only by age, and only
     /// if it is fully committed.
@@ -50,7 +67,9 @@ impl RaftLog {
             below => below,
         };
         let target = self.expired_below(ages, limits, counted_from, append_age_min);
-        target.filter(|target| *target > log_start)
+        target
+            .min(Some(self.removable_below()))
+            .filter(|target| *target > log_start)
     }
 
     /// Returns the offset below which the local segments exceed a size or an age in ms.

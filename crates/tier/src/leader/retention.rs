@@ -92,12 +92,13 @@ impl Leader {
         policy.retention_bytes.or(policy.retention_ms).is_some()
             && !offsets.is_empty()
             && known.is_none_or(|(_, bytes, row)| {
-                self.retention.has_expired(
-                    row,
-                    local_bytes + bytes.saturating_sub(row.served_bytes()),
-                    policy,
-                    ages,
-                )
+                row.next <= self.remote.log.removable_below()
+                    && self.retention.has_expired(
+                        row,
+                        local_bytes + bytes.saturating_sub(row.served_bytes()),
+                        policy,
+                        ages,
+                    )
             })
     }
 
@@ -119,9 +120,10 @@ impl Leader {
         for root_row in manifest.root_rows(offsets.clone()) {
             for row in manifest.expand(root_row, &offsets).await? {
                 let later_bytes = bytes.saturating_sub(row.served_bytes());
-                if !self
-                    .retention
-                    .has_expired(&row, local_bytes + later_bytes, policy, ages)
+                if row.next > self.remote.log.removable_below()
+                    || !self
+                        .retention
+                        .has_expired(&row, local_bytes + later_bytes, policy, ages)
                 {
                     self.retention.evicted = Some((row.first..offsets.end, bytes, row));
                     return manifest.with_totals(pointer).await;

@@ -10,7 +10,7 @@ mod agreed;
 pub mod comparison;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
@@ -36,6 +36,7 @@ pub(crate) struct Clock {
     suspended_ms: AtomicI64,
     /// The cluster time minus the monotonic clock, in ms.
     offset_ms: AtomicI64,
+    is_agreed: AtomicBool,
     state: Mutex<ClockState>,
 }
 
@@ -62,6 +63,7 @@ impl Clock {
             started,
             suspended_ms: AtomicI64::new(0),
             offset_ms: AtomicI64::new(own_ms),
+            is_agreed: AtomicBool::new(false),
             state: Mutex::new(ClockState {
                 comparison: Comparison::new(0, own_ms, before),
                 booted_ms: host_uptime_ms(),
@@ -83,6 +85,11 @@ impl Clock {
             true => own_ms,
             false => agreed_ms,
         }
+    }
+
+    /// Whether a majority has agreed on the time. Until then, [`Clock::now_ms`] is this host's own.
+    pub(crate) fn is_agreed(&self) -> bool {
+        self.is_agreed.load(Ordering::Acquire)
     }
 
     /// The cluster time, rounded towards the past. `None` until a majority of the brokers agrees on it.
@@ -149,6 +156,8 @@ impl Clock {
         let change = state.comparison.update(self.steady_ms(), own_ms, brokers);
         self.offset_ms
             .store(state.comparison.offset_ms(), Ordering::Relaxed);
+        self.is_agreed
+            .store(state.comparison.has_majority(), Ordering::Release);
         match change {
             Change::None => {}
             Change::JumpPending(by) => tracing::warn!(by = %format_duration(by),

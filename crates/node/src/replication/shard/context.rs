@@ -94,6 +94,10 @@ impl Host for ShardContext {
         self.clock.append_time_ms(now_ms, last_ms)
     }
 
+    fn has_agreed_time(&self) -> bool {
+        self.clock.is_agreed()
+    }
+
     fn may_vote(&self) -> bool {
         self.may_vote
     }

@@ -25,6 +25,7 @@ pub(super) fn rejection_error(
             api_errors::earlier_batch_missing(rejected_locally)
         }
         Rejection::Loading => api_errors::loading(),
+        Rejection::TimeUnknown => api_errors::time_unknown(),
         Rejection::Record(error) => api_errors::from_record(&error),
         Rejection::Group(ProposalRejection::NotLeader { .. }) => {
             not_leader(Some(partition.leader_state()))

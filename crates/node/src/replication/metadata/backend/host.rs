@@ -149,6 +149,7 @@ impl Backend {
             superseded_below: restored.map_or(0, |restored| restored.end),
             retention_ms: config.retention_ms,
             retention_min_ms: config.retention_min_ms(),
+            is_delayed: config.delivery.delay_ms > 0,
             producer_expiry_ms: self.producer_expiry_ms,
             makes_space: false,
             reuses_files: config.reuses_segments,
