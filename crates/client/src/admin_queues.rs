@@ -301,9 +301,32 @@ impl Admin {
                 items: targets.iter().map(reset_item).collect(),
                 validate_only,
                 any_offset: false,
+                only_missing: false,
             };
             let reset = call!(self, "ResetQueue", reset_queue, request).await?;
             Ok(reset.results.into_iter().map(Into::into).collect())
+        })
+    }
+
+    /// Like [`Admin::reset_queue`], but leaves partitions that have a start offset unchanged, and
+    /// permits workers. Older brokers reset them, so name only partitions that had none.
+    ///
+    /// # Errors
+    /// `WRONG_GROUP_TYPE`, `PERMISSION_DENIED`.
+    pub fn start_queue<'a>(
+        &'a self,
+        group: &'a str,
+        targets: &'a [ResetTarget],
+    ) -> BoxFuture<'a, Result<Vec<ResetOutcome>>> {
+        Box::pin(async move {
+            let request = v1::ResetQueueRequest {
+                group_id: group.to_owned(),
+                items: targets.iter().map(reset_item).collect(),
+                only_missing: true,
+                ..Default::default()
+            };
+            let started = call!(self, "ResetQueue", reset_queue, request).await?;
+            Ok(started.results.into_iter().map(Into::into).collect())
         })
     }
 

@@ -1,5 +1,6 @@
 //! Creates queues, and receives and acknowledges their jobs.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base64::Engine;
@@ -23,8 +24,8 @@ use super::{Call, named};
 const WAIT_STEP: Duration = Duration::from_secs(1);
 const RESPONSE_BYTES: usize = 1 << 20;
 
-/// The topics that a queue reads.
-async fn topics_of(call: &Call<'_>, queue: &str) -> Result<Vec<String>, ApiError> {
+/// The partitions that a queue reads.
+async fn partitions_of(call: &Call<'_>, queue: &str) -> Result<Vec<v1::QueuePartition>, ApiError> {
     let described = retrying(|| {
         call.session.call(v1::DescribeQueueRequest {
             group_id: queue.to_owned(),
@@ -32,12 +33,23 @@ async fn topics_of(call: &Call<'_>, queue: &str) -> Result<Vec<String>, ApiError
         })
     })
     .await?;
-    let mut topics = Vec::from_iter(described.partitions.into_iter().map(|at| at.topic));
+    Ok(described.partitions)
+}
+
+async fn topics_of(call: &Call<'_>, queue: &str) -> Result<Vec<String>, ApiError> {
+    let partitions = partitions_of(call, queue).await?;
+    let mut topics = Vec::from_iter(partitions.into_iter().map(|at| at.topic));
     topics.dedup();
     Ok(topics)
 }
 
 fn only_topic(topics: Vec<String>) -> Result<String> {
+    if topics.is_empty() {
+        return Err(Reply::error(
+            40401,
+            "the queue's topic was deleted, or the caller may not describe it",
+        ));
+    }
     topics.try_into().map(|[topic]: [String; 1]| topic).map_err(|topics| invalid(format!("the queue's topics are {topics:?}, so the body needs `topic`; `timberline queue delete --topic` removes one")))
 }
 
@@ -61,33 +73,34 @@ async fn ensure_topic(call: &Call<'_>, name: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Starts a queue at the beginning of a topic, unless it reads that topic already.
+/// Starts a queue at the beginning of each partition that it does not read yet.
 async fn ensure_started(call: &Call<'_>, queue: &str, topic: &str) -> Result<(), ApiError> {
-    let is_started = async || {
-        unless(Reason::UnknownGroup, topics_of(call, queue).await)
-            .map(|known| known.iter().flatten().any(|name| name == topic))
-    };
-    if is_started().await? {
-        return Ok(());
+    let known = unless(Reason::UnknownGroup, partitions_of(call, queue).await)?;
+    let started = known.iter().flatten().filter(|at| at.topic == topic);
+    let started = BTreeSet::from_iter(started.map(|at| at.partition));
+    let mut partitions = Vec::new();
+    if !started.is_empty()
+        && let Some(found) = call.session.overview()?.table().topic_named(topic)
+    {
+        partitions
+            .extend((0..found.partitions.len() as i32).filter(|number| !started.contains(number)));
+        if partitions.is_empty() {
+            return Ok(());
+        }
     }
     let items = vec![v1::ResetOffsetsItem {
         topic: named(topic),
-        partitions: Vec::new(),
+        partitions,
         to: Some(To::Earliest(true)),
     }];
-    let reset = call
-        .session
-        .call(v1::ResetQueueRequest {
-            group_id: queue.to_owned(),
-            items,
-            ..Default::default()
-        })
-        .await;
-    // Another caller may have been faster, and be receiving.
-    if reset.is_err() && is_started().await? {
-        return Ok(());
-    }
-    let error = reset?.results.into_iter().find_map(|result| result.error);
+    let request = v1::ResetQueueRequest {
+        group_id: queue.to_owned(),
+        items,
+        only_missing: true,
+        ..Default::default()
+    };
+    let results = call.session.call(request).await?.results;
+    let error = results.into_iter().find_map(|result| result.error);
     error.map_or(Ok(()), |error| Err(ApiError::from_item(&error)))
 }
 
@@ -202,9 +215,9 @@ pub(super) async fn receive(call: &Call<'_>, queue: &str) -> Result<Reply> {
             break jobs;
         }
         if Instant::now() >= deadline {
-            break had_leaders
-                .and(check_leaders(call, &topic))
-                .map(|()| jobs)?;
+            had_leaders.and(check_leaders(call, &topic))?;
+            check_readable(call, queue, &topic).await?;
+            break jobs;
         }
     };
     let _memory = match call
@@ -266,6 +279,22 @@ fn check_leaders(call: &Call<'_>, topic: &str) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Nor is it known to be empty while a leader cannot read its records.
+async fn check_readable(call: &Call<'_>, queue: &str, topic: &str) -> Result<()> {
+    let partitions = partitions_of(call, queue).await?;
+    // With pending dead letters, the problem may concern only them.
+    let unreadable = partitions
+        .iter()
+        .find(|at| at.topic == topic && !at.problem.is_empty() && at.dead_letters_pending == 0);
+    match unreadable {
+        Some(at) => Err(Reply::error(
+            50301,
+            format!("{topic}/{} may have jobs: {}", at.partition, at.problem),
+        )),
+        None => Ok(()),
+    }
 }
 
 #[derive(Deserialize)]

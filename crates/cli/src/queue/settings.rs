@@ -1,5 +1,6 @@
 //! `timberline queue create` and `timberline queue configure`.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -337,7 +338,7 @@ pub(super) fn summary(entries: &[ConfigEntry]) -> Vec<(&'static str, String)> {
 async fn start(admin: &Admin, queue: &str, targets: &[ResetTarget]) -> Result<(), Failure> {
     let deadline = Instant::now() + LEADER_WAIT;
     loop {
-        let outcomes = admin.reset_queue(queue, targets, false).await;
+        let outcomes = admin.start_queue(queue, targets).await;
         let mut outcomes = outcomes.map_err(failure)?.into_iter();
         match outcomes.find_map(|outcome| outcome.result.err().map(Error::from)) {
             None => return Ok(()),
@@ -380,16 +381,26 @@ pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
     }
     let mut created = Vec::from_iter(args.settings.apply(&admin, queue, &[]).await?);
     let mut targets = Vec::new();
-    for topic in args.topics.iter().filter(|topic| {
-        known
+    for topic in &args.topics {
+        let started = known
             .iter()
             .flat_map(|queue| &queue.partitions)
-            .all(|at| at.topic != **topic)
-    }) {
-        created.extend(ensure_topic(&admin, topic).await?);
+            .filter(|at| at.topic == *topic);
+        let started = BTreeSet::from_iter(started.map(|at| at.partition));
+        let mut partitions = Vec::new();
+        if started.is_empty() {
+            created.extend(ensure_topic(&admin, topic).await?);
+        } else {
+            // An earlier attempt may have started only some partitions.
+            let count = admin.describe_topic(topic).await?.topic.partitions.len() as i32;
+            partitions.extend((0..count).filter(|number| !started.contains(number)));
+            if partitions.is_empty() {
+                continue;
+            }
+        }
         targets.push(ResetTarget {
             topic: topic.clone(),
-            partitions: Vec::new(),
+            partitions,
             to: args.from.reset_to(),
         });
     }

@@ -3432,6 +3432,9 @@ pub struct ResetDelivery {
     /// The IDs and names of their topics.
     #[prost(message, repeated, tag = "2")]
     pub topics: ::prost::alloc::vec::Vec<super::super::v1::TopicPartitions>,
+    /// As in `ResetQueueRequest`.
+    #[prost(bool, tag = "3")]
+    pub only_missing: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteShareGroup {

@@ -11770,6 +11770,10 @@ pub struct ResetQueueRequest {
     /// Accepts an explicit offset outside the log, as Kafka does.
     #[prost(bool, tag = "4")]
     pub any_offset: bool,
+    /// Leaves partitions that have a start offset unchanged, and permits workers. The results still have
+    /// the requested offsets. Older brokers ignore this field, so name only partitions that had none.
+    #[prost(bool, tag = "5")]
+    pub only_missing: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteQueueRequest {
@@ -14040,6 +14044,9 @@ pub struct DelayPartition {
     /// Whether the leader has applied `delivery.paused`. Absent if it did not respond, or is still applying it.
     #[prost(bool, optional, tag = "6")]
     pub is_paused: ::core::option::Option<bool>,
+    /// No record waits below this offset. Absent if it is unknown.
+    #[prost(int64, optional, tag = "7")]
+    pub start_offset: ::core::option::Option<i64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScheduledRecord {

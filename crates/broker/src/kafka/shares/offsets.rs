@@ -151,6 +151,7 @@ pub(in crate::kafka) async fn alter(
         items,
         validate_only: false,
         any_offset: true,
+        only_missing: false,
     };
     let results = match reset.items.is_empty() {
         true => client

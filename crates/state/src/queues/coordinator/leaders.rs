@@ -144,9 +144,14 @@ impl Editor<'_> {
         Err(ApiError::new(Reason::GroupNotEmpty, message))
     }
 
-    pub(super) fn reset(&mut self, reset: pb::ResetDelivery) -> Result<(), ApiError> {
-        self.check_unused()?;
+    pub(super) fn reset(&mut self, mut reset: pb::ResetDelivery) -> Result<(), ApiError> {
         let key = |header: &pb::DeliveryHeader| (topic_of(&header.topic_id), header.partition);
+        match reset.only_missing {
+            true => reset
+                .partitions
+                .retain(|header| !self.group.partitions.contains_key(&key(header))),
+            false => self.check_unused()?,
+        }
         let keys = reset.partitions.iter().map(key);
         self.check_room(
             keys.filter(|key| !self.group.partitions.contains_key(key))

@@ -123,7 +123,14 @@ impl Coordinator {
             topic: "t".to_owned(),
             partitions: Vec::new(),
         }];
-        self.send(true, Kind::Reset(pb::ResetDelivery { partitions, topics }))
+        self.send(
+            true,
+            Kind::Reset(pb::ResetDelivery {
+                partitions,
+                topics,
+                only_missing: false,
+            }),
+        )
     }
 
     fn describe(&mut self) -> Option<v1::DescribeQueueResponse> {
@@ -160,6 +167,31 @@ fn a_reset_waits_for_members_and_locks_and_then_fences_the_leader() {
         (loaded.header.unwrap().start_offset, loaded.ranges),
         (3, vec![])
     );
+}
+
+#[test]
+fn starting_missing_partitions_keeps_the_state_of_others() {
+    let mut coordinator = Coordinator::new();
+    coordinator.load(1, 1);
+    coordinator.write(1, 1, &[range(5, 2, DeliveryState::Accepted)], 1);
+    let header = |partition| pb::DeliveryHeader {
+        topic_id: TOPIC_ID.into(),
+        partition,
+        start_offset: 3,
+        ..pb::DeliveryHeader::default()
+    };
+    let reset = pb::ResetDelivery {
+        partitions: vec![header(0), header(1)],
+        topics: Vec::new(),
+        only_missing: true,
+    };
+    assert_eq!(reason(&coordinator.send(true, Kind::Reset(reset))), None);
+    let partitions = coordinator.describe().unwrap().partitions.into_iter();
+    assert_eq!(
+        Vec::from_iter(partitions.map(|at| (at.start_offset, at.finished_ahead))),
+        [(0, 2), (3, 0)]
+    );
+    assert!(!coordinator.write(1, 2, &[], 0).is_fenced);
 }
 
 #[test]

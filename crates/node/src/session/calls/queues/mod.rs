@@ -456,7 +456,11 @@ pub(super) async fn reset(
         });
         let mut topics = Vec::from_iter(topics);
         topics.dedup();
-        let kind = Kind::Reset(pb::ResetDelivery { partitions, topics });
+        let kind = Kind::Reset(pb::ResetDelivery {
+            partitions,
+            topics,
+            only_missing: request.only_missing,
+        });
         session.creating_queue(group, Some(kind)).await?;
     }
     Ok(v1::ResetOffsetsResponse { results })
