@@ -59,6 +59,8 @@ pub struct DelayPartition {
     pub problem: Option<String>,
     /// Whether the leader has applied a pause. `None` if it has not responded, or is still applying one.
     pub is_paused: Option<bool>,
+    /// An offset below which no record waits, if it is known.
+    pub start_offset: Option<i64>,
 }
 
 /// A waiting record.
@@ -158,6 +160,7 @@ impl Admin {
                 overdue: millis(at.overdue_ms),
                 problem: Some(at.problem).filter(|text| !text.is_empty()),
                 is_paused: at.is_paused,
+                start_offset: at.start_offset,
             });
             let records = wire.records.into_iter().map(|at| ScheduledRecord {
                 partition: at.partition,

@@ -93,6 +93,10 @@ impl Mirror {
         }
         // A later run would not apply the last changes.
         let is_stopping = self.stop.load(std::sync::atomic::Ordering::Relaxed);
+        if is_stopping {
+            let omitted = self.omitted_delays(view).await?;
+            self.notes.extend(omitted);
+        }
         if is_stopping || self.settings_fetched_at.elapsed() >= SETTINGS_INTERVAL {
             self.sync_settings(view).await?;
             self.settings_fetched_at = Instant::now();

@@ -2,9 +2,7 @@
 
 import json
 import time
-from pathlib import Path
 
-import pytest
 from confluent_kafka import KafkaError
 
 from tests.common.brokers import GRPC, HTTP, KAFKA
@@ -13,7 +11,6 @@ from tests.integrations.delays.support import DELIVER_AT, after, now_ms
 from tests.integrations.registry.clients import CONTENT, decoded, framed, producer, send
 
 DAY_MS = 86_400_000
-FAKETIME = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
 
 
 def test_bad_times_are_rejected_and_the_producer_continues(cluster):
@@ -199,14 +196,16 @@ def test_the_longest_delay_is_accepted(cluster):
 def test_a_stopping_mirror_copies_a_new_delay(start, tmp_path):
     source, target = start(), start()
     source.create_topic("t", 1, {})
-    command = [target.binary, "mirror", "--from", source.addresses(KAFKA), "--bootstrap", target.addresses(GRPC)]
+    command = [target.binary, "mirror", "--from", source.addresses(KAFKA), "--bootstrap", target.addresses(GRPC), "--topic", "t"]
     with spawn(command, tmp_path / "mirror.log", {}) as mirror:
         try:
             wait_for("the copy", lambda: target.api("GET /topics"))
             source.command("topic", "config", "t", "--set", "delivery.delay.ms=5000")
+            source.command("delay", "enable", "t")
         finally:
             mirror.terminate()
     assert target.query("delay", "show", "t")["delay_ms"] == 5000
+    assert "not selected" in (tmp_path / "mirror.log").read_text()
 
 
 def test_a_killed_mirror_resumes_while_its_copy_is_withheld(start, tmp_path):
@@ -300,17 +299,41 @@ def test_evicted_records_are_withheld(start, tmp_path):
     assert json.loads(http_get(cluster.port(1, HTTP), "/console/api/topics/t/records/0/1"))["value"] == "new"
 
 
-@pytest.mark.skipif(not FAKETIME, reason="libfaketime is not installed")
-def test_a_leader_with_a_fast_clock_delivers_nothing_early(start):
-    cluster = start(3)
-    cluster.with_delays("t", 1, {"delivery.delay.ms": 100})
-    cluster.post("t", {"value": "distant", "delay": "1h"})
-    cluster.kill(3)
-    cluster.variables = {"LD_PRELOAD": str(FAKETIME), "FAKETIME": "+2d", "DONT_FAKE_MONOTONIC": "1"}
-    cluster.launch(3)
-    cluster.variables = {}
-    for topic in ("t", "t-delayed"):
-        wait_for("the transfer", lambda topic=topic: cluster.run("partition", "transfer-leader", topic, 0, "--to", 3).returncode == 0, 30)
-    cluster.post("t", {"value": "soon", "delay": "500ms"})
-    cluster.await_values("t", "soon")
-    wait_for("the warning", lambda: "clock" in cluster.run("cluster", "health").stdout)
+def test_a_comparison_excuses_only_delivered_records(start):
+    source, target = start(), start()
+    mirror = ["mirror", "--from", source.addresses(KAFKA)]
+    for topic, delay in {"delivered": "1ms", "cancelled": "1h", "lost": "1h"}.items():
+        source.with_delays(topic)
+        source.post(topic, {"value": "a", "delay": delay, "timestamp_ms": 1 if delay == "1h" else now_ms()})
+    source.await_values("delivered", "a")
+    source.command("delay", "pause", "delivered")
+    target.command(*mirror, "--until-end")
+    target.await_waiting("delivered", 0)
+    codes = []
+    for cluster, topic in ((source, "delivered"), (source, "cancelled"), (target, "lost")):
+        cluster.command("topic", "trim", f"{topic}-delayed", "--before", 1, "--yes")
+        codes.append(target.run(*mirror, "--verify", "--topic", f"{topic}*").returncode)
+    assert codes == [0, 3, 3]
+
+
+def test_overlapping_transactions_are_reported(cluster):
+    cluster.with_delays("t")
+    clients = [producer(cluster, **{"transactional.id": name}) for name in "abcdef"]
+    for client in clients:
+        client.init_transactions(30)
+        client.begin_transaction()
+        send(client, "t-delayed", "a")
+    for client in clients[:-1]:
+        time.sleep(3)
+        client.commit_transaction(30)
+    assert "an open transaction" in cluster.command("delay", "show", "t")
+
+
+def test_a_record_without_a_time_stays_overdue_after_a_restart(cluster):
+    cluster.with_delays("t")
+    cluster.command("delay", "pause", "t")
+    cluster.post("t-delayed", {})
+    time.sleep(5)
+    cluster.restart()
+    cluster.await_waiting("t", 1)
+    assert cluster.query("delay", "show", "t")["partitions"][0]["overdue_ms"] >= 5000

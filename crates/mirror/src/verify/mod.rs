@@ -19,7 +19,7 @@ use crate::groups::is_checkpoint_group;
 use crate::labels::group_label;
 use crate::positions::Positions;
 use crate::queues;
-use crate::settings::{Setting, shorter_defaults};
+use crate::settings::{Setting, is_delay_topic, shorter_defaults};
 use crate::source::Group;
 use crate::source::Topic;
 use crate::{Error, Mirror};
@@ -241,7 +241,12 @@ impl Mirror {
         }
         let only_in_source = of_source.before(copy_start, size);
         let source_start = mapping.map_or(source.start, |at| at.target_offset_of(source.start));
-        let only_in_target = of_source.before(source_start, None);
+        let mut only_in_target = of_source.before(source_start, None);
+        if is_delay_topic(settings) && source_start > target.start {
+            let delays = self.client.admin().describe_delays(topic, 0).await?;
+            let copy = delays.partitions.iter().find(|at| at.partition == number);
+            only_in_target.delivered_below = copy.and_then(|at| at.start_offset).unwrap_or(0);
+        }
         let before = run.result.records;
         let mut progress = |records| {
             run.result.records = before + records;
@@ -263,7 +268,10 @@ impl Mirror {
         });
         for (deleted, cluster) in readers.into_deleted().iter().zip(["target", "source"]) {
             found.extend(starts.clone().filter(|_| deleted.has_others));
-            if deleted.has_others && *cluster == *"source" && !is_compacted {
+            let has_extra = deleted.has_others && *cluster == *"source";
+            if has_extra && is_delay_topic(settings) {
+                run.result.notes.push(format!("{topic}/{number}: the copy may deliver records that were cancelled in the source; trim it to offset {source_start}"));
+            } else if has_extra && !is_compacted {
                 run.result.notes.push(format!(
                     "{topic}/{number}: the source has deleted records that the target still has, by a trim or under an earlier retention limit. They count as differences, but do not show that the copy is damaged"
                 ));

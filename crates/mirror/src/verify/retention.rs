@@ -2,6 +2,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use crate::settings::TARGET;
+
 /// What a topic's retention may delete.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Retention {
@@ -13,15 +15,20 @@ pub(super) struct Retention {
 impl Retention {
     /// Reads a topic's settings through `value`.
     pub(super) fn of<'a>(value: impl Fn(&str) -> Option<&'a String>) -> Retention {
-        if !value("cleanup.policy").is_some_and(|policy| policy.contains("delete")) {
+        // A delay topic deletes only delivered records; see `Deleted::delivered_below`.
+        if value(TARGET).is_some_and(|name| !name.is_empty())
+            || !value("cleanup.policy").is_some_and(|policy| policy.contains("delete"))
+        {
             return Retention::default();
         }
         let limit = |key| value(key)?.parse::<u64>().ok();
+        let delay_ms = limit("delivery.delay.ms").unwrap_or(0);
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let now_ms = now.unwrap_or_default().as_millis() as i64;
         Retention {
-            expired_before_ms: limit("retention.ms").map(|ms| now_ms.saturating_sub_unsigned(ms)),
-            bytes_max: limit("retention.bytes"),
+            expired_before_ms: limit("retention.ms")
+                .map(|ms| now_ms.saturating_sub_unsigned(ms.saturating_add(delay_ms))),
+            bytes_max: limit("retention.bytes").filter(|_| delay_ms == 0),
         }
     }
 
@@ -32,6 +39,7 @@ impl Retention {
             start,
             expired_before_ms: self.expired_before_ms,
             is_full: (self.bytes_max).is_some_and(|max| size.is_none_or(|size| size >= max)),
+            delivered_below: 0,
             expired: 0,
             has_others: false,
         }
@@ -43,6 +51,8 @@ pub(super) struct Deleted {
     start: i64,
     expired_before_ms: Option<i64>,
     is_full: bool,
+    /// In a delay topic, no record waits below this offset.
+    pub(super) delivered_below: i64,
     /// How many of them retention explains.
     pub(super) expired: u64,
     /// Whether there are any that it does not explain.
@@ -57,7 +67,7 @@ impl Deleted {
         }
         // A negative timestamp means that the record has none.
         let is_old = timestamp >= 0 && Some(timestamp) < self.expired_before_ms;
-        let is_expired = self.is_full || is_old;
+        let is_expired = self.is_full || is_old || offset < self.delivered_below;
         self.expired += u64::from(is_expired);
         self.has_others |= !is_expired;
         is_expired

@@ -1,5 +1,6 @@
 //! Performs the steps of a partition's [`Schedule`], for one term of its leader.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -46,17 +47,18 @@ pub(super) struct Scheduler {
     pub(super) schedule: Mutex<Schedule>,
     /// When no record was due for the last time, or 0 if never.
     pub(super) idle_at_ms: AtomicI64,
-    pub(super) started_ms: i64,
+    /// Since when records without a time have been due, if some have been ever since the start.
+    pub(super) untimed_since_ms: AtomicI64,
     /// The offset of the last progress record. A mirror needs it, however late that runs.
     progress_offset: AtomicI64,
-    /// The first offset of the oldest open transaction, and when it was first seen.
-    pub(super) blocked: Mutex<Option<(i64, i64)>>,
+    /// High watermarks that the last stable offset has not reached, and when they were first seen.
+    pub(super) blocked: Mutex<VecDeque<(i64, i64)>>,
 }
 
 impl Scheduler {
     pub(super) fn new(replica: Arc<Delayed>, term: u64, is_paused: bool) -> Arc<Scheduler> {
         Arc::new(Scheduler {
-            started_ms: replica.host.replicas.clock.now_ms(),
+            untimed_since_ms: AtomicI64::new(replica.host.replicas.clock.now_ms()),
             replica,
             term,
             is_paused,
@@ -185,6 +187,15 @@ impl Scheduler {
             .is_some_and(|pending| self.has_begun(pending));
         *self.schedule.lock() = Schedule::resume(progress, None);
         self.index().await?;
+        let first = self.schedule.lock().first(1).pop();
+        if let Some(entry) = first.filter(|entry| entry.time_ms() == Some(0)) {
+            let appended = self
+                .replica
+                .with_log(move |log| Ok(log.append_time_of(entry.offset()).ok().flatten()));
+            if let Some(ms) = appended.await? {
+                self.untimed_since_ms.fetch_min(ms, Ordering::Relaxed);
+            }
+        }
         self.has_stopped
             .store(self.is_paused && !must_complete, Ordering::Release);
         self.idle_at_ms.store(0, Ordering::Release);

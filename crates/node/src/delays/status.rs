@@ -48,12 +48,15 @@ impl Scheduler {
         }
         let (ends, schedule) = (partition.ends(), self.schedule.lock());
         let idle_ms = self.idle_at_ms.load(Ordering::Acquire);
-        let is_blocked =
-            now_ms - self.blocked_since(ends.stable, ends.high_watermark, now_ms) > LATE_MS;
+        let is_blocked = self.is_blocked(ends.stable, ends.high_watermark, now_ms);
         // A record cannot be late before it has arrived.
-        status.next_ms = schedule
-            .next_ms()
-            .map(|ms| idle_ms.max(if ms == 0 { self.started_ms } else { ms }));
+        status.next_ms = schedule.next_ms().map(|ms| {
+            idle_ms.max(if ms == 0 {
+                self.untimed_since_ms.load(Ordering::Relaxed)
+            } else {
+                ms
+            })
+        });
         status.overdue_ms = status.next_ms.map_or(0, |ms| (now_ms - ms).max(0));
         // The newest records, and those after an open transaction, are not indexed yet.
         let is_complete =
@@ -90,19 +93,32 @@ impl Scheduler {
             .target
             .as_ref()
             .filter(|_| !self.is_restored())?;
-        match delivery_target(&host.replicas.metadata.table(), name, partitions) {
-Err(error) => Some(error.message),
-Ok(target) => (target.partitions.len() > partitions).then(|| format!("the target has more partitions, so keys reach the wrong ones; run `timberline topic add-partitions {} --total {}`", topic.name, target.partitions.len())),
-}
+        let total = match delivery_target(&host.replicas.metadata.table(), name, partitions) {
+            Ok(target) => target.partitions.len(),
+            Err(error) => return Some(error.message),
+        };
+        let remedy = format!(
+            "timberline topic add-partitions {} --total {total}",
+            topic.name
+        );
+        (total > partitions).then(|| {
+            format!("the target has more partitions, so keys reach the wrong ones; run `{remedy}`")
+        })
     }
 
-    /// When a transaction was first seen to hold the last stable offset where it is.
-    fn blocked_since(&self, stable: i64, high_watermark: i64, now_ms: i64) -> i64 {
-        let mut blocked = self.blocked.lock();
-        *blocked = blocked
-            .filter(|(offset, _)| *offset == stable)
-            .or((stable < high_watermark).then_some((stable, now_ms)));
-        blocked.map_or(now_ms, |(_, since_ms)| since_ms)
+    /// Whether open transactions, possibly one after another, have held back a record for too long.
+    fn is_blocked(&self, stable: i64, high_watermark: i64, now_ms: i64) -> bool {
+        let mut seen = self.blocked.lock();
+        let is_late = |&(_, ms): &(i64, i64)| now_ms - ms > LATE_MS;
+        if seen.back().is_none_or(|(end, _)| *end < high_watermark) {
+            seen.push_back((high_watermark, now_ms));
+        }
+        while seen.front().is_some_and(|(end, _)| *end <= stable)
+            || seen.get(1).is_some_and(is_late)
+        {
+            seen.pop_front();
+        }
+        seen.front().is_some_and(is_late)
     }
 }
 
@@ -137,7 +153,13 @@ impl Delays {
             let Some(scheduler) = self.scheduler_of(&partition).filter(|at| at.leads()) else {
                 continue;
             };
-            response.partitions.push(scheduler.status());
+            let start_offset = scheduler
+                .is_loaded()
+                .then(|| scheduler.schedule.lock().start());
+            response.partitions.push(DelayPartition {
+                start_offset,
+                ..scheduler.status()
+            });
             let first = scheduler
                 .schedule
                 .lock()

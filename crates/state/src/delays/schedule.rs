@@ -187,8 +187,8 @@ impl Schedule {
         self.progress = progress;
     }
 
-    /// Returns the first offset that is still needed, and frees unused memory. Examines every entry.
-    pub fn update_start(&mut self) -> i64 {
+    /// The first offset that is still needed. Examines every entry.
+    pub fn start(&self) -> i64 {
         let batch = self
             .batch
             .iter()
@@ -199,7 +199,12 @@ impl Schedule {
             .map(|Reverse(entry)| entry)
             .chain(batch)
             .map(|entry| entry.offset());
-        let start = offsets.min().unwrap_or(self.end);
+        offsets.min().unwrap_or(self.end)
+    }
+
+    /// Notes and returns [`Schedule::start`], and frees unused memory.
+    pub fn update_start(&mut self) -> i64 {
+        let start = self.start();
         self.waiting
             .shrink_to((2 * self.waiting.len()).next_power_of_two());
         self.progress
