@@ -9,6 +9,8 @@ import socket
 import ssl
 import subprocess
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
@@ -168,6 +170,63 @@ def test_large_bodies_and_many_polls_are_refused(cluster):
         assert http_get(cluster.port(1, HTTP), "/livez") == "ok\n"
         cluster.post("t", {})
         assert b" 408 " in slow.recv(100)
+
+
+def test_a_repeated_call_starts_the_remaining_partitions_of_a_queue(start):
+    cluster = start(3)
+    cluster.api("PUT /queues/first")
+    cluster.create_topic("t", 3, {}, replicas=1)
+    cluster.stop(3)
+    cluster.api("PUT /queues/t", status=503)
+    assert cluster.run("queue", "create", "by-command", "--topic", "t").returncode != 0
+    cluster.start()
+    cluster.api("PUT /queues/t")
+    cluster.command("queue", "create", "by-command", "--topic", "t")
+    for queue in ("t", "by-command"):
+        assert len(cluster.query("queue", "describe", queue)["partitions"]) == 3
+
+
+def test_a_throttled_request_occupies_no_memory(cluster):
+    cluster.api("PUT /queues/t")
+    cluster.command("quota", "set", "--of-user", "ANONYMOUS", "--produce", "10KiB")
+    cluster.post("t", {"value": "x" * 500_000})
+    with ThreadPoolExecutor() as pool:
+        for _ in range(2):
+            pool.submit(cluster.post, "t", *[{}] * 100_000)
+        time.sleep(5)
+        assert len(cluster.api("POST /queues/t/receive", {"max_records": 10, "wait_ms": 5000})["records"]) == 1
+        cluster.stop(1)
+
+
+def test_the_request_quota_applies(cluster):
+    cluster.create_topic("t", 1, {})
+    cluster.command("quota", "set", "--of-user", "ANONYMOUS", "--requests", "1ms")
+    cluster.post("t", *[{}] * 100_000)
+    with closing(HTTPConnection("127.0.0.1", cluster.api_port(), 2)) as client:
+        client.request("GET", "/topics")
+        with pytest.raises(TimeoutError):
+            client.getresponse()
+
+
+def test_refusals_reach_the_client_and_the_metrics(cluster):
+    cluster.api("PUT /queues/t")
+    cluster.post("t", {"value": "x" * (20 << 20)}, status=413)
+    cluster.post("t", {"delay": f"{2**64 - 1}s 1000ms"}, status=422)
+    cluster.command("topic", "delete", "t", "--yes")
+    cluster.api("POST /queues/t/receive", status=404)
+    wait_for("the metric", lambda: '_count{api="Http",code="INVALID_ARGUMENT"} 2' in http_get(cluster.port(1, HTTP), "/metrics"))
+
+
+def test_unreadable_jobs_are_not_an_empty_queue(start, tmp_path):
+    store = tmp_path / "store"
+    store.mkdir()
+    cluster = start(1, {"tier.url": store, "log.housekeeping_interval": "1s"})
+    cluster.create_topic("t", 1, {"remote.storage.enable": "true", "segment.bytes": 1 << 20, "local.retention.bytes": 0})
+    cluster.post("t", *[{"value": "x" * 600_000}] * 8)
+    cluster.await_uploads("t")
+    store.rename(tmp_path / "unmounted")
+    cluster.api("PUT /queues/t")
+    wait_for("the error", lambda: call(cluster.api_port(), "POST", "/queues/t/receive", {"wait_ms": 1000})[0] == 503, 60)
 
 
 def test_a_shutdown_answers_waiting_polls(start):

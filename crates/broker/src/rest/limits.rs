@@ -4,17 +4,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody};
+use axum::body::{BodyDataStream, HttpBody};
 use bytes::Bytes;
 use futures::StreamExt;
+use timberline_node::{Flow, Session};
 use timberline_proto::error::{ApiError, Reason};
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::response::{Reply, Result};
 
 const BODY_BYTES_MAX: usize = 8 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(20);
+const DISCARDED_BYTES_MAX: usize = 64 << 20;
+/// Longer than one throttle time, so that only the user's other requests can cause a refusal.
+const QUOTA_WAIT_MAX: Duration = Duration::from_secs(35);
 const MEMORY_BYTES_MAX: usize = 128 << 20;
 /// Smaller amounts are always granted, so that large requests cannot block acknowledgements.
 const SMALL_BYTES: usize = 16 << 10;
@@ -83,12 +87,12 @@ impl Limits {
     }
 
     /// Reads a body. A slow client occupies only what it has sent.
-    pub(super) async fn receive(&self, body: Body) -> Result<Bytes> {
+    pub(super) async fn receive(&self, chunks: &mut BodyDataStream) -> Result<Bytes> {
         let too_large = || Reply::error(413, format!("the body exceeds {BODY_BYTES_MAX} bytes"));
-        if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
+        if HttpBody::size_hint(chunks).lower() > BODY_BYTES_MAX as u64 {
             return Err(too_large());
         }
-        let (mut chunks, deadline) = (body.into_data_stream(), Instant::now() + BODY_TIMEOUT);
+        let deadline = Instant::now() + BODY_TIMEOUT;
         let (mut bytes, mut reservation) = (Vec::new(), None);
         let too_slow = |_| {
             Reply::error(
@@ -128,8 +132,27 @@ impl Limits {
     ) -> Result<T> {
         let permit = Arc::clone(&self.workers).acquire_owned().await;
         let done = tokio::task::spawn_blocking(move || (work(), permit)).await;
-        done.map_err(|_| Reply::error(50301, "the broker is stopping"))?
-            .0
+        done.map_err(|error| match error.is_panic() {
+            true => Reply::error(500, "the request has failed; see the broker's log"),
+            false => Reply::error(50301, "the broker is stopping"),
+        })?
+        .0
+    }
+}
+
+/// Waits for the caller's quotas, before its request occupies memory that others need.
+pub(super) async fn admit(session: &mut Session, flows: &[Flow]) -> Result<()> {
+    let admitted = timeout(QUOTA_WAIT_MAX, session.admit(flows)).await;
+    Ok(admitted.map_err(|_| Reply::error(42901, "the user has exceeded a quota"))??)
+}
+
+/// Reads the rest of a refused body, because many clients read no response until they have sent it.
+pub(super) async fn discard(mut chunks: BodyDataStream) {
+    let (deadline, mut bytes) = (Instant::now() + BODY_TIMEOUT, 0);
+    while bytes < DISCARDED_BYTES_MAX
+        && let Ok(Some(Ok(chunk))) = timeout_at(deadline, chunks.next()).await
+    {
+        bytes += chunk.len();
     }
 }
 

@@ -19,10 +19,11 @@ mod topics;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use axum::body::Body;
+use axum::body::{Body, BodyDataStream};
 use axum::extract::Request;
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::response::Response;
 use bytes::Bytes;
@@ -30,13 +31,14 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde::de::DeserializeOwned;
-use timberline_node::{Caller, Listener, Node, Origin, Session};
+use timberline_node::{Caller, Flow, Listener, Node, Origin, Session};
 use timberline_proto::v1::{TopicRef, topic_ref};
 use tokio::task::JoinHandle;
 use tonic::transport::server::Connected;
 
 use self::limits::Limits;
 use self::response::{Reply, Result, invalid};
+use crate::busy::BusyTime;
 use crate::console::{self, Query};
 use crate::login;
 
@@ -59,6 +61,20 @@ struct Call<'a> {
 }
 
 impl Call<'_> {
+    /// Runs blocking work, and charges its time to the caller's quota.
+    async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let session = self.session.clone();
+        let charged = move || {
+            let (started, result) = (Instant::now(), work());
+            session.charge_quota(Flow::Requests, "", started.elapsed().as_micros() as usize);
+            result
+        };
+        self.limits.compute(charged).await
+    }
+
     /// Parses a body of options, which may be absent. Such calls have no query.
     fn options<T: DeserializeOwned>(&self) -> Result<T> {
         self.query.allow_only(&[])?;
@@ -125,7 +141,24 @@ async fn respond(
     } else {
         "application/json"
     };
-    let (Ok(reply) | Err(reply)) = Box::pin(perform(&server, &origin, request)).await;
+    let ((head, body), started) = (request.into_parts(), Instant::now());
+    let (mut body, busy) = (body.into_data_stream(), BusyTime::default());
+    let session = Session::new(&server.node, Caller::client(Some(&origin)));
+    let result = busy
+        .measure(Box::pin(perform(
+            &server,
+            session.clone(),
+            &head,
+            &mut body,
+        )))
+        .await;
+    busy.charge(&session, "");
+    // Reading would ask a client that awaits `100 Continue` for its body.
+    if result.is_err() && !head.headers.contains_key(header::EXPECT) {
+        tokio::spawn(limits::discard(body));
+    }
+    let (Ok(reply) | Err(reply)) = result;
+    session.count_call("Http", reply.grpc_code(), started);
     let mut response = reply.into_response(|body| server.limits.counted(body));
     response
         .headers_mut()
@@ -146,10 +179,13 @@ fn check_browser(node: &Node, headers: &HeaderMap) -> Result<()> {
     }
 }
 
-async fn perform(server: &Server, origin: &Origin, request: Request) -> Result<Reply> {
-    let (head, body) = request.into_parts();
+async fn perform(
+    server: &Server,
+    mut session: Session,
+    head: &Parts,
+    body: &mut BodyDataStream,
+) -> Result<Reply> {
     check_browser(&server.node, &head.headers)?;
-    let session = Session::new(&server.node, Caller::client(Some(origin)));
     session.set_client_name(login::user_agent(&head.headers));
     login::log_in(&session, &head.headers).await?;
     if !["", "identity"].contains(&text_of(&head.headers, header::CONTENT_ENCODING)) {
@@ -167,6 +203,14 @@ async fn perform(server: &Server, origin: &Origin, request: Request) -> Result<R
         .split(';')
         .next()
         .unwrap_or_default();
+    let path = console::segments(head.uri.path().trim_matches('/'))?;
+    let flows: &[Flow] = match path.first() {
+        Some(kind) if kind == "topics" && head.method == Method::POST => {
+            &[Flow::Requests, Flow::Produce]
+        }
+        _ => &[Flow::Requests],
+    };
+    limits::admit(&mut session, flows).await?;
     let call = Call {
         limits: &server.limits,
         session,
@@ -174,7 +218,6 @@ async fn perform(server: &Server, origin: &Origin, request: Request) -> Result<R
         media_type: media_type.trim().to_ascii_lowercase(),
         body: server.limits.receive(body).await?,
     };
-    let path = console::segments(head.uri.path().trim_matches('/'))?;
     let method = if head.method == Method::HEAD {
         "GET"
     } else {

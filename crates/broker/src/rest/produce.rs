@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use timberline_node::{Operation, OutgoingRecord, Resource, SchemaEncoder};
 use timberline_proto::error::ApiError;
 use timberline_proto::v1::{CallRegistryRequest, DescribeTopicRequest};
+use timberline_state::delays::time::DELIVER_AT;
 
 use super::input::{Format, Input, Parsed};
 use super::response::{Reply, Result, code_of, deciding, invalid, with_code};
@@ -52,6 +53,7 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
     } = call;
     query.allow_only(&["delay", "deliver_at"])?;
     session.allow(Operation::Write, Resource::Topic(topic))?;
+    let agreed = session.check_time();
     let (format, now_ms) = (Format::of(&call.media_type)?, session.now_ms());
     let delivery_ms =
         delivery_ms(query.text("delay"), query.text("deliver_at"), now_ms).map_err(invalid)?;
@@ -68,8 +70,12 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
         schemas,
     } = match body.len() <= INLINE_BYTES_MAX {
         true => input.parse()?,
-        false => limits.compute(move || input.parse()).await?,
+        false => call.compute(move || input.parse()).await?,
     };
+    let mut headers = records.iter().flat_map(|at| &at.record.headers);
+    if headers.any(|header| header.key == DELIVER_AT) {
+        agreed?;
+    }
     let (mut _memory, mut ids) = (limits.reserve(memory_of(&records))?, [None; 2]);
     if let Format::Schema(kind) = format {
         let mut encoders = [None, None];
@@ -88,7 +94,7 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
                 )));
             }
         }
-        records = limits.compute(move || encode(records, &encoders)).await?;
+        records = call.compute(move || encode(records, &encoders)).await?;
         _memory = limits.reserve(memory_of(&records))?;
     }
     let results = session.write_records(topic, records).await?;

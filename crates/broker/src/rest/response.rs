@@ -92,12 +92,30 @@ impl Reply {
         }
     }
 
+    fn status(&self) -> u16 {
+        match self.code {
+            ..1000 => self.code as u16,
+            code => (code / 100) as u16,
+        }
+    }
+
+    /// The code under which the metrics count this reply.
+    pub(super) fn grpc_code(&self) -> Code {
+        match self.status() {
+            200 => Code::Ok,
+            401 => Code::Unauthenticated,
+            403 => Code::PermissionDenied,
+            404 => Code::NotFound,
+            409 => Code::FailedPrecondition,
+            429 => Code::ResourceExhausted,
+            503 => Code::Unavailable,
+            500.. => Code::Internal,
+            _ => Code::InvalidArgument,
+        }
+    }
+
     pub(super) fn into_response(self, counted: impl FnOnce(Vec<u8>) -> Bytes) -> Response {
-        let status = if self.code < 1000 {
-            self.code
-        } else {
-            self.code / 100
-        } as u16;
+        let status = self.status();
         let headers = [
             (header::X_CONTENT_TYPE_OPTIONS, Some("nosniff")),
             (header::CACHE_CONTROL, Some("no-store")),

@@ -7,9 +7,10 @@ use timberline_state::topic::delivery::DELAY_MS_MAX;
 
 /// Parses a duration such as `10s` into milliseconds.
 pub(super) fn duration_ms(text: &str) -> Result<i64, String> {
-    // The parser takes M for months.
-    let parsed = humantime::parse_duration(text)
+    // The parser takes M for months, and panics if the sum is exactly 2^64 seconds.
+    let parsed = std::panic::catch_unwind(|| humantime::parse_duration(text).ok())
         .ok()
+        .flatten()
         .filter(|_| !text.contains('M'));
     let ms =
         parsed.and_then(|duration| i64::try_from(duration.as_nanos().div_ceil(1_000_000)).ok());

@@ -120,6 +120,8 @@ pub trait Call: Message + Default + Clone + 'static {
 pub struct Session {
     node: Arc<Node>,
     caller: Arc<Caller>,
+    /// Whether [`Session::admit`] has waited for the produce quota.
+    is_admitted: bool,
 }
 
 impl Session {
@@ -128,6 +130,7 @@ impl Session {
         Session {
             node: Arc::clone(node),
             caller: Arc::new(caller),
+            is_admitted: false,
         }
     }
 
@@ -215,6 +218,24 @@ impl Session {
         }
     }
 
+    /// Waits for quotas on behalf of a request that consists of several calls. Its writes are still
+    /// charged, but do not wait again.
+    ///
+    /// # Errors
+    /// `DRAINING`.
+    pub async fn admit(&mut self, flows: &[Flow]) -> Result<(), ApiError> {
+        let _active = self.begin()?;
+        for flow in flows {
+            tokio::select! {
+                biased;
+                () = self.await_quota(*flow, "") => {}
+                () = self.node.lifecycle.reached(Phase::Draining) => return Err(api_errors::draining()),
+            }
+        }
+        self.is_admitted = flows.contains(&Flow::Produce);
+        Ok(())
+    }
+
     /// Marks a call or stream as active until the guard is dropped. Shutdown waits for it.
     ///
     /// # Errors
@@ -263,9 +284,7 @@ impl Session {
         let code = result
             .as_ref()
             .map_or_else(|error| error.code, |_| Code::Ok);
-        self.node
-            .metrics
-            .record_request(C::NAME, code, started.elapsed());
+        self.count_call(C::NAME, code, started);
         if let Ok(response) = result {
             self.count_bytes(0, response.encoded_len());
         }
@@ -320,6 +339,13 @@ impl Session {
     /// The broker's configuration.
     pub fn config(&self) -> &BrokerConfig {
         &self.node.config
+    }
+
+    /// Counts a request that has been answered.
+    pub fn count_call(&self, api: &str, code: Code, started: Instant) {
+        self.node
+            .metrics
+            .record_request(api, code, started.elapsed());
     }
 
     /// Counts request and response bytes.

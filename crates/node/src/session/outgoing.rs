@@ -38,6 +38,18 @@ impl Session {
         self.node.clock.now_ms()
     }
 
+    /// Checks that a delay can count from [`Session::now_ms`].
+    ///
+    /// # Errors
+    /// `NO_LEADER` until a majority of the brokers has agreed on the time.
+    pub fn check_time(&self) -> Result<(), ApiError> {
+        self.node
+            .clock
+            .is_agreed()
+            .then_some(())
+            .ok_or_else(crate::base::api_errors::time_unknown)
+    }
+
     /// The encoder for a schema that the caller may use.
     pub fn schema_encoder(&self, id: i32) -> BoxFuture<'_, Result<Encoder, ApiError>> {
         Box::pin(self.node.registry.encoder(id, Arc::new(self.clone())))

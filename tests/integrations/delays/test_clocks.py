@@ -1,0 +1,60 @@
+"""Delays while one of three brokers has a wrong clock."""
+
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.common.processes import wait_for
+
+FAKETIME = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
+pytestmark = pytest.mark.skipif(not FAKETIME, reason="libfaketime is not installed")
+
+
+def restart(cluster, broker, skew):
+    cluster.kill(broker)
+    cluster.variables = {"LD_PRELOAD": str(FAKETIME), "FAKETIME": skew, "DONT_FAKE_MONOTONIC": "1"}
+    cluster.launch(broker)
+    cluster.variables = {}
+
+
+def restart_as_leader(cluster, skew, *topics):
+    restart(cluster, 3, skew)
+    for topic in topics:
+        wait_for("the transfer", lambda topic=topic: cluster.run("partition", "transfer-leader", topic, 0, "--to", 3).returncode == 0, 30)
+
+
+def test_a_leader_with_a_fast_clock_delivers_nothing_early(start):
+    cluster = start(3)
+    cluster.with_delays("t", 1, {"delivery.delay.ms": 100})
+    cluster.post("t", {"value": "distant", "delay": "1h"})
+    restart_as_leader(cluster, "+2d", "t", "t-delayed")
+    cluster.post("t", {"value": "soon", "delay": "500ms"})
+    cluster.await_values("t", "soon")
+    wait_for("the warning", lambda: "clock" in cluster.run("cluster", "health").stdout)
+
+
+def test_no_delay_counts_from_a_time_that_is_not_agreed(start):
+    cluster = start(3)
+    cluster.create_topic("fixed", 1, {"delivery.delay.ms": 100})
+    cluster.with_delays("t")
+    cluster.kill(2)
+    restart_as_leader(cluster, "-1h", "fixed", "t")
+    cluster.post("t", {"value": "undelayed"})
+    cluster.post("fixed", {"value": "refused"}, status=503)
+    assert "clocks" in cluster.api("POST /topics/t", {"records": [{"delay": "10m"}]}, 503, broker=3)["message"]
+    cluster.launch(2)
+    cluster.run("produce", "fixed", stdin="accepted")
+    cluster.await_values("fixed", "accepted")
+
+
+def test_retention_waits_for_a_late_release(start):
+    cluster = start(3, {"log.housekeeping_interval": "1s"})
+    cluster.create_topic("t", 1, {"delivery.delay.ms": 40_000, "retention.ms": 1000, "segment.ms": 1000})
+    cluster.post("t", {"value": "kept"})
+    restart(cluster, 1, "+1h")
+    time.sleep(20)
+    cluster.kill(2)
+    restart_as_leader(cluster, "+0", "t")
+    cluster.await_values("t", "kept")
+    wait_for("retention", lambda: not cluster.values("t"), 90)
