@@ -310,6 +310,7 @@ impl Admin {
 
     /// Like [`Admin::reset_queue`], but leaves partitions that have a start offset unchanged, and
     /// permits workers. Older brokers reset them, so name only partitions that had none.
+    /// If an outcome is an error, no partition is started.
     ///
     /// # Errors
     /// `WRONG_GROUP_TYPE`, `PERMISSION_DENIED`.

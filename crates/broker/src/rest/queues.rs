@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use timberline_node::{Operation, Resource};
+use timberline_node::{DEAD_LETTER_PROBLEM, Operation, Resource};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{self, AcknowledgeType, reset_offsets_item::To};
 use timberline_state::queues::settings::DEAD_LETTER_TOPIC;
@@ -123,10 +123,18 @@ pub(super) async fn create(call: &Call<'_>, queue: &str) -> Result<Reply> {
         session,
     ) = (call.options()?, &call.session);
     session.allow(Operation::Read, Resource::Group(queue))?;
-    let topic = match (
-        topic,
-        unless(Reason::UnknownGroup, topics_of(call, queue).await)?,
-    ) {
+    let known = unless(Reason::UnknownGroup, topics_of(call, queue).await)?;
+    let as_group = v1::DescribeGroupRequest {
+        group_id: queue.to_owned(),
+        no_lag: true,
+    };
+    if known.is_none() && session.call(as_group).await.is_ok() {
+        return Err(Reply::error(
+            409,
+            format!("`{queue}` is a consumer group, not a queue"),
+        ));
+    }
+    let topic = match (topic, known) {
         (Some(topic), _) => topic,
         (None, Some(known)) if !known.is_empty() => only_topic(known)?,
         (None, _) => queue.to_owned(),
@@ -284,10 +292,9 @@ fn check_leaders(call: &Call<'_>, topic: &str) -> Result<()> {
 /// Nor is it known to be empty while a leader cannot read its records.
 async fn check_readable(call: &Call<'_>, queue: &str, topic: &str) -> Result<()> {
     let partitions = partitions_of(call, queue).await?;
-    // With pending dead letters, the problem may concern only them.
-    let unreadable = partitions
-        .iter()
-        .find(|at| at.topic == topic && !at.problem.is_empty() && at.dead_letters_pending == 0);
+    let unreadable = partitions.iter().find(|at| {
+        at.topic == topic && !at.problem.is_empty() && !at.problem.starts_with(DEAD_LETTER_PROBLEM)
+    });
     match unreadable {
         Some(at) => Err(Reply::error(
             50301,

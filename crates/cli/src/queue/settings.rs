@@ -1,6 +1,5 @@
 //! `timberline queue create` and `timberline queue configure`.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -366,6 +365,12 @@ pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
             "a queue cannot read its own dead-letter topic",
         ));
     }
+    let delayed = dead_letters.and_then(|name| name.strip_suffix("-delayed"));
+    if args.delays && args.topics.iter().any(|topic| Some(&**topic) == delayed) {
+        return Err(Failure::usage(
+            "the delay topic cannot receive the dead letters",
+        ));
+    }
     // Create no topic in a cluster that cannot have queues.
     admin.validate_queue_config(queue, &[]).await?;
     let known = match admin.describe_queue(queue).await {
@@ -381,26 +386,16 @@ pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
     }
     let mut created = Vec::from_iter(args.settings.apply(&admin, queue, &[]).await?);
     let mut targets = Vec::new();
-    for topic in &args.topics {
-        let started = known
+    for topic in args.topics.iter().filter(|topic| {
+        known
             .iter()
             .flat_map(|queue| &queue.partitions)
-            .filter(|at| at.topic == *topic);
-        let started = BTreeSet::from_iter(started.map(|at| at.partition));
-        let mut partitions = Vec::new();
-        if started.is_empty() {
-            created.extend(ensure_topic(&admin, topic).await?);
-        } else {
-            // An earlier attempt may have started only some partitions.
-            let count = admin.describe_topic(topic).await?.topic.partitions.len() as i32;
-            partitions.extend((0..count).filter(|number| !started.contains(number)));
-            if partitions.is_empty() {
-                continue;
-            }
-        }
+            .all(|at| at.topic != **topic)
+    }) {
+        created.extend(ensure_topic(&admin, topic).await?);
         targets.push(ResetTarget {
             topic: topic.clone(),
-            partitions,
+            partitions: Vec::new(),
             to: args.from.reset_to(),
         });
     }

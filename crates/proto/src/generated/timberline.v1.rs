@@ -11772,6 +11772,7 @@ pub struct ResetQueueRequest {
     pub any_offset: bool,
     /// Leaves partitions that have a start offset unchanged, and permits workers. The results still have
     /// the requested offsets. Older brokers ignore this field, so name only partitions that had none.
+    /// If a result has an error, no partition is started.
     #[prost(bool, tag = "5")]
     pub only_missing: bool,
 }

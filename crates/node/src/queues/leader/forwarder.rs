@@ -38,7 +38,7 @@ const SEQUENCE_MAX: i32 = 1 << 30;
 type Destination = (Uuid, i32);
 
 /// Begins the description of every failure to copy dead letters.
-pub(crate) const COPY_PROBLEM: &str = "cannot copy dead letters";
+pub const COPY_PROBLEM: &str = "cannot copy dead letters";
 
 struct Forwarder<'a> {
     share: &'a SharePartition,

@@ -109,9 +109,10 @@ impl Inner {
     pub(super) fn status(&self) -> pb::LeaderStatus {
         let natives = self.workers.values().filter(|worker| worker.is_native);
         let problem = self
-            .copy_problem
+            .read_problems
             .iter()
-            .chain(self.read_problems.iter().flatten())
+            .flatten()
+            .chain(&self.copy_problem)
             .next();
         let has_received = self
             .received_at

@@ -9,7 +9,7 @@ mod loops;
 pub(super) mod records;
 pub(super) mod redrive;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use timberline_proto::error::{ApiError, Reason};
@@ -32,6 +32,8 @@ use crate::session::{Operation, Resource, Session};
 const MISSING_TOPIC_HEARTBEAT_MS: u32 = 500;
 /// How long a change of the metadata waits for the queue coordinators, in order to check it.
 const WARNING_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a worker waits for the start of its partitions.
+const START_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(in crate::session) fn check_id(group: &str) -> Result<(), ApiError> {
     check_group_id(group).map_err(|error| convert::error(&error))
@@ -123,7 +125,64 @@ impl Session {
                 self.queue_topic(self.topic(Operation::Read, Some(&name))?.id.as_bytes())?;
             self.check_not_dead_letter_topic(group, &topic.name)?;
         }
-        self.creating_queue(group, None).await.map(drop)
+        let has_start = self.queue_settings(group).start.is_some();
+        let reply = self
+            .creating_queue(group, (!has_start).then_some(Kind::Describe(false)))
+            .await?;
+        if let Some(queue) = reply.description {
+            Box::pin(self.start_available(&queue, topics)).await;
+        }
+        Ok(())
+    }
+
+    /// Starts the available partitions of a gRPC worker at their beginning. The worker may not reach all
+    /// their leaders before a Kafka client does, which would skip their records.
+    async fn start_available(&self, queue: &v1::DescribeQueueResponse, topics: &[String]) {
+        let topology = &self.node.topology;
+        let started = BTreeSet::from_iter(
+            queue
+                .partitions
+                .iter()
+                .map(|at| (&at.topic_id[..], at.partition)),
+        );
+        let items = Vec::from_iter(topics.iter().filter_map(|name| {
+            let topic = self.node.directory.by_name(name)?;
+            let is_available = |number| {
+                topology
+                    .leader_of(topic.id, number)
+                    .is_some_and(|(_, leader)| {
+                        leader == topology.me() || topology.connected_brokers().contains(&leader)
+                    })
+            };
+            let numbers = 0..topic.partition_count() as i32;
+            let partitions = Vec::from_iter(numbers.filter(|&number| {
+                !started.contains(&(&topic.id.as_bytes()[..], number)) && is_available(number)
+            }));
+            (!partitions.is_empty()).then(|| v1::ResetOffsetsItem {
+                topic: Some(named(name)),
+                partitions,
+                to: Some(v1::reset_offsets_item::To::Earliest(true)),
+            })
+        }));
+        if items.is_empty() {
+            return;
+        }
+        let request = v1::ResetQueueRequest {
+            group_id: queue.group_id.clone(),
+            items,
+            only_missing: true,
+            ..Default::default()
+        };
+        let start = async {
+            // The queue may just have been given another start position.
+            self.confirm_metadata().await?;
+            match self.queue_settings(&queue.group_id).start {
+                None => reset(self, request).await.map(drop),
+                Some(_) => Ok(()),
+            }
+        };
+        // After a failure, each partition starts at its first fetch, or with the next worker.
+        let _ = tokio::time::timeout(START_TIMEOUT, start).await;
     }
 
     /// Handles a Kafka client's heartbeat. `member` has the request's epoch, and `topics` is its
@@ -447,7 +506,9 @@ pub(super) async fn reset(
             Err(error) => result.error = Some(error.to_item()),
         }
     }
-    if !request.validate_only && (!partitions.is_empty() || queue.workers > 0) {
+    // A Kafka client would start the other partitions at their end.
+    let is_partial = request.only_missing && results.iter().any(|result| result.error.is_some());
+    if !request.validate_only && !is_partial && (!partitions.is_empty() || queue.workers > 0) {
         let resolved = results.iter().filter(|result| result.error.is_none());
         let topics = resolved.map(|result| v1::TopicPartitions {
             topic_id: result.topic_id.clone(),
