@@ -22,8 +22,7 @@ from tests.common.brokers import HTTP
 from tests.common.processes import ROOT, environment, http_get, wait_for
 from tests.integrations.delays.support import DELIVER_AT, now_ms
 from tests.integrations.registry.clients import decoded, producer, read, send
-from tests.integrations.registry.servers import call
-from tests.integrations.registry.servers import record
+from tests.integrations.registry.servers import call, record
 
 
 def v2(kind):
@@ -172,7 +171,7 @@ def test_large_bodies_and_many_polls_are_refused(cluster):
         assert b" 408 " in slow.recv(100)
 
 
-def test_a_repeated_call_starts_the_remaining_partitions_of_a_queue(start):
+def test_a_queue_starts_in_all_partitions(start):
     cluster = start(3)
     cluster.api("PUT /queues/first")
     cluster.create_topic("t", 3, {}, replicas=1)
@@ -182,8 +181,23 @@ def test_a_repeated_call_starts_the_remaining_partitions_of_a_queue(start):
     cluster.start()
     cluster.api("PUT /queues/t")
     cluster.command("queue", "create", "by-command", "--topic", "t")
-    for queue in ("t", "by-command"):
-        assert len(cluster.query("queue", "describe", queue)["partitions"]) == 3
+    cluster.post("t", *({"partition": number} for number in range(3)))
+    assert cluster.api("POST /queues/by-worker/receive", {"topic": "t", "wait_ms": 20_000})["records"]
+    for queue in ("t", "by-command", "by-worker"):
+        # This would skip the job of a partition without a start, as a Kafka client does.
+        cluster.command("queue", "configure", queue, "--set", "share.auto.offset.reset=latest")
+        for _ in range(2 if queue == "by-worker" else 3):
+            assert cluster.api(f"POST /queues/{queue}/receive", {"wait_ms": 10_000})["records"], queue
+
+
+def test_a_throttled_read_is_refused_in_the_end(cluster):
+    cluster.create_topic("t", 1, {})
+    cluster.command("quota", "set", "--of-user", "ANONYMOUS", "--consume", "1KiB")
+    cluster.post("t", {"value": "x" * 500_000})
+    cluster.values("t")
+    with closing(HTTPConnection("127.0.0.1", cluster.api_port(), 60)) as client:
+        client.request("GET", "/topics/t/partitions/0/records")
+        assert client.getresponse().status == 429
 
 
 def test_a_throttled_request_occupies_no_memory(cluster):
@@ -206,6 +220,7 @@ def test_the_request_quota_applies(cluster):
         client.request("GET", "/topics")
         with pytest.raises(TimeoutError):
             client.getresponse()
+    wait_for("the metric", lambda: '_count{api="Http",code="CANCELLED"} 1' in http_get(cluster.port(1, HTTP), "/metrics"))
 
 
 def test_refusals_reach_the_client_and_the_metrics(cluster):

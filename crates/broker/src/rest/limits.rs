@@ -17,7 +17,7 @@ use super::response::{Reply, Result};
 const BODY_BYTES_MAX: usize = 8 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(20);
 const DISCARDED_BYTES_MAX: usize = 64 << 20;
-/// Longer than one throttle time, so that only the user's other requests can cause a refusal.
+/// Longer than the throttle time that a single write can cause.
 const QUOTA_WAIT_MAX: Duration = Duration::from_secs(35);
 const MEMORY_BYTES_MAX: usize = 128 << 20;
 /// Smaller amounts are always granted, so that large requests cannot block acknowledgements.

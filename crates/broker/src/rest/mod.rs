@@ -34,6 +34,7 @@ use serde::de::DeserializeOwned;
 use timberline_node::{Caller, Flow, Listener, Node, Origin, Session};
 use timberline_proto::v1::{TopicRef, topic_ref};
 use tokio::task::JoinHandle;
+use tonic::Code;
 use tonic::transport::server::Connected;
 
 use self::limits::Limits;
@@ -48,6 +49,21 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 struct Server {
     node: Arc<Node>,
     limits: Limits,
+}
+
+/// Counts a request in the metrics and the quota, also if its client disconnects.
+struct Usage {
+    session: Session,
+    started: Instant,
+    busy: BusyTime,
+    code: Code,
+}
+
+impl Drop for Usage {
+    fn drop(&mut self) {
+        self.busy.charge(&self.session, "");
+        self.session.count_call("Http", self.code, self.started);
+    }
 }
 
 /// An authenticated request.
@@ -141,24 +157,24 @@ async fn respond(
     } else {
         "application/json"
     };
-    let ((head, body), started) = (request.into_parts(), Instant::now());
-    let (mut body, busy) = (body.into_data_stream(), BusyTime::default());
+    let (head, body) = request.into_parts();
+    let mut body = body.into_data_stream();
     let session = Session::new(&server.node, Caller::client(Some(&origin)));
-    let result = busy
-        .measure(Box::pin(perform(
-            &server,
-            session.clone(),
-            &head,
-            &mut body,
-        )))
-        .await;
-    busy.charge(&session, "");
+    let mut usage = Usage {
+        session: session.clone(),
+        started: Instant::now(),
+        busy: BusyTime::default(),
+        code: Code::Cancelled,
+    };
+    let performing = Box::pin(perform(&server, session, &head, &mut body));
+    let result = usage.busy.measure(performing).await;
     // Reading would ask a client that awaits `100 Continue` for its body.
     if result.is_err() && !head.headers.contains_key(header::EXPECT) {
         tokio::spawn(limits::discard(body));
     }
     let (Ok(reply) | Err(reply)) = result;
-    session.count_call("Http", reply.grpc_code(), started);
+    usage.code = reply.grpc_code();
+    drop(usage);
     let mut response = reply.into_response(|body| server.limits.counted(body));
     response
         .headers_mut()
@@ -204,9 +220,11 @@ async fn perform(
         .next()
         .unwrap_or_default();
     let path = console::segments(head.uri.path().trim_matches('/'))?;
-    let flows: &[Flow] = match path.first() {
-        Some(kind) if kind == "topics" && head.method == Method::POST => {
-            &[Flow::Requests, Flow::Produce]
+    let path = Vec::from_iter(path.iter().map(String::as_str));
+    let flows: &[Flow] = match path[..] {
+        ["topics", ..] if head.method == Method::POST => &[Flow::Requests, Flow::Produce],
+        ["topics", _, "partitions", _, "records"] | ["queues", _, "receive"] => {
+            &[Flow::Requests, Flow::Consume]
         }
         _ => &[Flow::Requests],
     };
@@ -225,12 +243,7 @@ async fn perform(
     };
     // A shutdown waits for the reply, also of a request that is between two attempts.
     let _active = call.session.begin()?;
-    route(
-        &call,
-        method,
-        &Vec::from_iter(path.iter().map(String::as_str)),
-    )
-    .await
+    route(&call, method, &path).await
 }
 
 async fn route(call: &Call<'_>, method: &str, path: &[&str]) -> Result<Reply> {

@@ -120,7 +120,7 @@ pub trait Call: Message + Default + Clone + 'static {
 pub struct Session {
     node: Arc<Node>,
     caller: Arc<Caller>,
-    /// Whether [`Session::admit`] has waited for the produce quota.
+    /// Whether [`Session::admit`] has waited for the quotas.
     is_admitted: bool,
 }
 
@@ -209,7 +209,7 @@ impl Session {
 
     /// Waits until the caller is within its quota. Cancelling the wait consumes no quota.
     pub async fn await_quota(&self, flow: Flow, client_id: &str) {
-        while !self.is_from_peer() {
+        while !self.is_from_peer() && !self.is_admitted {
             let throttle = self.charge_quota(flow, client_id, 0);
             if throttle.is_zero() {
                 return;
@@ -218,7 +218,7 @@ impl Session {
         }
     }
 
-    /// Waits for quotas on behalf of a request that consists of several calls. Its writes are still
+    /// Waits for quotas on behalf of a request that consists of several calls. They are still
     /// charged, but do not wait again.
     ///
     /// # Errors
@@ -232,7 +232,7 @@ impl Session {
                 () = self.node.lifecycle.reached(Phase::Draining) => return Err(api_errors::draining()),
             }
         }
-        self.is_admitted = flows.contains(&Flow::Produce);
+        self.is_admitted = true;
         Ok(())
     }
 

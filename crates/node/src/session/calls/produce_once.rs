@@ -65,9 +65,7 @@ pub(super) async fn produce_once(
     mut request: ProduceOnceRequest,
 ) -> Result<ProduceOnceResponse, ApiError> {
     let node = &session.node;
-    if !session.is_admitted {
-        session.await_quota(Flow::Produce, "").await;
-    }
+    session.await_quota(Flow::Produce, "").await;
     if !session.is_from_peer() {
         session.charge_quota(Flow::Produce, "", request.encoded_len());
     }
