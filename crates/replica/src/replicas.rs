@@ -367,7 +367,7 @@ impl<O: Host> Replicas<O> {
         host: &mut O,
     ) -> Option<Result<u64, Rejection>> {
         self.with(replica, host, |replica, context| {
-            replica.change_members(revision, changes, context.now.ms)
+            replica.change_members(revision, changes, replica.entry_time_ms(context))
         })
     }
 

@@ -50,11 +50,25 @@ def test_no_delay_counts_from_a_time_that_is_not_agreed(start):
 
 def test_retention_waits_for_a_late_release(start):
     cluster = start(3, {"log.housekeeping_interval": "1s"})
-    cluster.create_topic("t", 1, {"delivery.delay.ms": 40_000, "retention.ms": 1000, "segment.ms": 1000})
+    cluster.create_topic("t", 1, {"delivery.delay.ms": 40_000, "retention.ms": 1000, "segment.ms": 1000}, replicas=1)
+    if cluster.api("GET /topics/t/partitions/0")["leader"] != 1:
+        cluster.command("partition", "move", "t", 0, "--to", 1, "--wait")
     cluster.post("t", {"value": "kept"})
-    restart(cluster, 1, "+1h")
+    restart(cluster, 3, "+1h")
     time.sleep(20)
     cluster.kill(2)
-    restart_as_leader(cluster, "+0", "t")
+    restart(cluster, 1, "+0")
+    wait_for("the warning", lambda: "do not agree" in cluster.run("cluster", "health").stdout, 30)
     cluster.await_values("t", "kept")
     wait_for("retention", lambda: not cluster.values("t"), 90)
+
+
+def test_an_election_under_a_fast_clock_does_not_date_later_records(start):
+    cluster = start(3)
+    cluster.create_topic("t", 1, {"delivery.delay.ms": 100})
+    cluster.command("queue", "create", "t")
+    cluster.kill(2)
+    restart_as_leader(cluster, "+30d", "t")
+    cluster.launch(2)
+    cluster.run("produce", "t", stdin="job")
+    wait_for("the job to age", lambda: cluster.query("queue", "describe", "t")["partitions"][0]["oldest_ms"], 30)

@@ -113,11 +113,7 @@ impl Delays {
                 _ = tokio::time::timeout(TICK, supervise) => {}
                 _ = async { tokio::time::sleep(POLL_INTERVAL).await; revisions.changed().await } => {}
             }
-            task.report(
-                running
-                    .values()
-                    .find_map(|replica| self.problem_of(replica)),
-            );
+            task.report(self.problems(running.values()));
         }
     }
 

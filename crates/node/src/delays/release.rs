@@ -11,6 +11,8 @@ use super::{Delayed, Delays, NO_AGREED_TIME, TICK};
 use crate::replication::partition::Signal;
 
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
+/// An append time that is further in the future comes from a wrong clock.
+const AHEAD_MS_MAX: i64 = 60_000;
 /// Readers get this long for a released record, even if the topic's settings give them no time.
 const GRACE_MIN: Duration = Duration::from_secs(5);
 
@@ -19,12 +21,13 @@ pub(super) async fn run(delays: &Arc<Delays>, replica: &Arc<Delayed>, delay_ms: 
     let (mut release, signal, partition) =
         (Release::new(delay_ms), Signal::new(), &replica.partition);
     let (mut sampled_at, mut sampled_end) = (Instant::now(), 0);
+    let initial_end = partition.log.segments().end_offset();
     while replica.is_hosted() && replica.topic.config.load().delivery.delay_ms == delay_ms {
         let (delays, shared) = (Arc::clone(delays), Arc::clone(replica));
         let advanced = replica
             .with_log(move |log| {
                 Ok((
-                    advance(&delays, &shared, log, &mut release, delay_ms),
+                    advance(&delays, &shared, log, &mut release, delay_ms, initial_end),
                     release,
                 ))
             })
@@ -62,6 +65,7 @@ fn advance(
     log: &History,
     release: &mut Release,
     delay_ms: i64,
+    initial_end: i64,
 ) -> Option<i64> {
     let partition = &replica.partition;
     let (ends, local_start) = (partition.ends(), partition.log.segments().local_start());
@@ -86,6 +90,14 @@ fn advance(
     problem.take_if(|_| wait_ms.is_none());
     if problem.is_none() || release.end() > 0 {
         partition.release(delay_ms, release.end());
+    }
+    let ahead_ms = partition.log.last_append_time_ms() - replica.host.replicas.clock.now_ms();
+    if wait_ms.is_some()
+        && release.end().max(ends.log_start) < initial_end
+        && ahead_ms > AHEAD_MS_MAX
+        && time_problem.is_none()
+    {
+        problem.get_or_insert_with(|| "a wrong clock has dated records in the future, so their delay has started again, and lag omits them".to_owned());
     }
     // Without a time, the replica also rejects writes.
     *replica.problem.lock() = problem.or(time_problem);

@@ -1,6 +1,7 @@
 //! Describes the waiting records, for clients, the health report and the metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -134,7 +135,25 @@ fn keep_first(records: &mut Vec<ScheduledRecord>, count: u32) {
 }
 
 impl Delays {
-    pub(super) fn problem_of(&self, replica: &Delayed) -> Option<String> {
+    /// Describes one problem of each topic, those of paused topics last.
+    pub(super) fn problems<'a>(
+        &self,
+        replicas: impl Iterator<Item = &'a Arc<Delayed>>,
+    ) -> Option<String> {
+        const NAMED_MAX: usize = 5;
+        let by_topic = BTreeMap::from_iter(replicas.filter_map(|replica| {
+            let is_paused = replica.topic.config.load().delivery.is_paused;
+            Some(((is_paused, &replica.topic.name), self.problem_of(replica)?))
+        }));
+        let mut problems = Vec::from_iter(by_topic.into_values());
+        if problems.len() > NAMED_MAX {
+            let others = problems.split_off(NAMED_MAX).len();
+            problems.push(format!("{others} more topic(s) have problems"));
+        }
+        (!problems.is_empty()).then(|| problems.join("; "))
+    }
+
+    fn problem_of(&self, replica: &Delayed) -> Option<String> {
         let problem = match self.scheduler_of(&replica.partition) {
             Some(scheduler) => Some(scheduler.status().problem).filter(|text| !text.is_empty()),
             None => replica.problem.lock().clone(),

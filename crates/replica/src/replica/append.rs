@@ -70,6 +70,20 @@ impl<O: Host> Replica<O> {
         admitted
     }
 
+    /// Whether the log's delay would count from a time that may be wrong.
+    fn lacks_time(&self, context: &BurstContext<'_, O>) -> bool {
+        !context.host.has_agreed_time() && self.log().config().is_delayed
+    }
+
+    /// The time for an entry without records. Append times never decrease, so a fast clock would also
+    /// date the later records.
+    pub(crate) fn entry_time_ms(&self, context: &BurstContext<'_, O>) -> i64 {
+        match self.lacks_time(context) {
+            true => self.log().last_append_time_ms(),
+            false => context.now.ms,
+        }
+    }
+
     /// Checks the sequence and proposes the batch. A duplicate returns its original's position.
     fn check_and_propose(
         &mut self,
@@ -87,7 +101,7 @@ impl<O: Host> Replica<O> {
         if !options.is_restored && context.host.is_loading(&self.partition) {
             return Err(Rejection::Loading);
         }
-        if !context.host.has_agreed_time() && self.log().config().is_delayed {
+        if self.lacks_time(context) {
             return Err(Rejection::TimeUnknown);
         }
         let log_append_time = options.log_append_time;
@@ -178,7 +192,7 @@ impl<O: Host> Replica<O> {
         proposal: &Proposal,
         context: &BurstContext<'_, O>,
     ) -> Result<Appended, Rejection> {
-        self.propose_at(proposal, context.now.ms, context)
+        self.propose_at(proposal, self.entry_time_ms(context), context)
     }
 
     fn propose_at(

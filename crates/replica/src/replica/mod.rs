@@ -176,7 +176,7 @@ impl<O: Host> Replica<O> {
         self.group.set_serves_reads(is_read);
         let rose = self
             .group
-            .run_iteration(context.now.ms, &mut context.outbox.output);
+            .run_iteration(self.entry_time_ms(context), &mut context.outbox.output);
         self.offer(context);
         self.post(context.outbox);
         let leadership = self.current_leadership();
