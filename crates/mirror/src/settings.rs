@@ -106,6 +106,27 @@ pub(crate) fn is_delay_topic(settings: &[Setting]) -> bool {
 /// Why a delay topic's records cannot follow those of its predecessor.
 pub(crate) const NEEDS_OFFSETS: &str = "it is a delay topic, and its copy has records of an earlier topic, or other offsets. Delete the copy and start the mirror again";
 
+/// Whether the topic has either kind of delay.
+pub(crate) fn has_delays(settings: &[Setting]) -> bool {
+    is_delay_topic(settings) || value_of(settings, "delivery.delay.ms").is_some_and(|ms| ms != "0")
+}
+
+/// These settings are valid and safe only together.
+fn concerns_delays(item: &Setting) -> bool {
+    item.key.starts_with("delivery.") || item.key == "retention.bytes"
+}
+
+/// Removes the brokers' default size limit, which does not apply to a topic with delays.
+pub(crate) fn drop_unused_limit(settings: &mut [Setting]) {
+    if has_delays(settings)
+        && let Some(limit) = settings
+            .iter_mut()
+            .find(|item| item.key == "retention.bytes")
+    {
+        "-1".clone_into(&mut limit.value);
+    }
+}
+
 /// Pauses the copy of a delay topic, because the source's deliveries are copied too.
 pub(crate) fn pause_delivery(settings: &mut Vec<Setting>) {
     if is_delay_topic(settings) {
@@ -281,7 +302,10 @@ pub(crate) async fn change(
     let mut rejections = BTreeMap::new();
     if alter(admin, name, &changed, true).await?.is_some() {
         for item in &changed {
-            let rejection = alter(admin, name, &[item], true).await?;
+            let mut together = changed.clone();
+            together
+                .retain(|other| other == item || concerns_delays(item) && concerns_delays(other));
+            let rejection = alter(admin, name, &together, true).await?;
             rejections.extend(rejection.map(|reason| (item.key.as_str(), reason)));
         }
     }

@@ -337,3 +337,34 @@ def test_a_record_without_a_time_stays_overdue_after_a_restart(cluster):
     cluster.restart()
     cluster.await_waiting("t", 1)
     assert cluster.query("delay", "show", "t")["partitions"][0]["overdue_ms"] >= 5000
+
+
+def test_a_mirror_applies_the_settings_of_delays_together(start, tmp_path):
+    source, target = start(1, {"log.retention_bytes": "1GiB"}), start(1, {"limits.message_bytes_max": "4MiB"})
+    source.command("topic", "create", "t", "later")
+    command = [target.binary, "mirror", "--from", source.addresses(KAFKA), "--bootstrap", target.addresses(GRPC)]
+    with spawn(command, tmp_path / "mirror.log", {}) as mirror:
+        try:
+            wait_for("the copies", lambda: len(target.api("GET /topics")) == 2)
+            source.command("topic", "config", "later", "--set", "delivery.target=t", "--set", "max.message.bytes=8000000")
+        finally:
+            mirror.terminate()
+    assert target.query("delay", "show", "t")["paused"]
+
+
+def test_a_restore_sets_no_size_limit_on_a_delay_topic(start, tmp_path_factory):
+    stores = [tmp_path_factory.mktemp("store") for _ in range(2)]
+    source = start(1, {"tier.url": stores[0], "backup.pause_max": "1s", "log.retention_bytes": "1GiB"})
+    half_delivered(source)
+    wait_for("a restore point", lambda: source.run("backup", "create").returncode == 0)
+    restored = start(1, {"tier.url": stores[1], "log.retention_bytes": "100MiB"})
+    restored.command("cluster", "restore", stores[0].as_uri(), "--force")
+    restored.command("delay", "resume", "t")
+    restored.await_values("t", "first", "second")
+
+
+def test_the_health_report_names_each_topic(cluster):
+    for topic in "ab":
+        cluster.with_delays(topic)
+        cluster.command("topic", "delete", topic, "--yes")
+    wait_for("both warnings", lambda: cluster.run("cluster", "health").stdout.count("does not exist") >= 2, 30)

@@ -4,7 +4,7 @@ use timberline_kafka::messages::describe_configs;
 
 use super::{Source, check, version};
 use crate::Error;
-use crate::settings::{Origin, Setting, pause_delivery, replace_empty_policy};
+use crate::settings::{Origin, Setting, drop_unused_limit, pause_delivery, replace_empty_policy};
 
 /// Kafka's configuration resource type for topics.
 const TOPIC: i8 = 2;
@@ -23,6 +23,7 @@ impl Source {
         let mut settings = self.configuration(TOPIC, topic).await?;
         replace_empty_policy(&mut settings);
         pause_delivery(&mut settings);
+        drop_unused_limit(&mut settings);
         Ok(settings)
     }
 

@@ -19,7 +19,7 @@ use crate::groups::is_checkpoint_group;
 use crate::labels::group_label;
 use crate::positions::Positions;
 use crate::queues;
-use crate::settings::{Setting, is_delay_topic, shorter_defaults};
+use crate::settings::{Setting, has_delays, is_delay_topic, shorter_defaults};
 use crate::source::Group;
 use crate::source::Topic;
 use crate::{Error, Mirror};
@@ -239,7 +239,11 @@ impl Mirror {
             let kept = kept.min(whole);
             size = Some(size.map_or(kept, |size| size.min(kept)));
         }
-        let only_in_source = of_source.before(copy_start, size);
+        // With a delay, retention counts from the append, which is later in the copy.
+        let of_copy = Some(of_source)
+            .filter(|_| !has_delays(settings))
+            .unwrap_or_default();
+        let only_in_source = of_copy.before(copy_start, size);
         let source_start = mapping.map_or(source.start, |at| at.target_offset_of(source.start));
         let mut only_in_target = of_source.before(source_start, None);
         if is_delay_topic(settings) && source_start > target.start {

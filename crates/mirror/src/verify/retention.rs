@@ -28,7 +28,7 @@ impl Retention {
         Retention {
             expired_before_ms: limit("retention.ms")
                 .map(|ms| now_ms.saturating_sub_unsigned(ms.saturating_add(delay_ms))),
-            bytes_max: limit("retention.bytes").filter(|_| delay_ms == 0),
+            bytes_max: limit("retention.bytes"),
         }
     }
 

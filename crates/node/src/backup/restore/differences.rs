@@ -44,8 +44,14 @@ pub(super) fn keep_retention(
         pairs.any(|(old, new)| new.1.unwrap_or(u64::MAX) < old.1.unwrap_or(u64::MAX))
     };
     for (key, own) in defaults.values() {
-        let inherits =
-            |topic: &pb::CreateTopic| !is_internal(&topic.name) && !topic.config.contains_key(&key);
+        let applies = |config: &Explicit| {
+            key != "retention.bytes" || !TopicConfig::resolve(config, defaults).delivery.is_used()
+        };
+        let inherits = |topic: &pb::CreateTopic| {
+            !is_internal(&topic.name)
+                && !topic.config.contains_key(&key)
+                && applies(&Explicit::from_iter(topic.config.clone()))
+        };
         let heirs = topics.iter().filter(|topic| inherits(topic));
         let Some(names) = list(heirs.map(|topic| &topic.name)) else {
             continue;
