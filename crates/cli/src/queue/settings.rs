@@ -7,7 +7,7 @@ use clap_complete::ArgValueCandidates;
 use serde_json::{Value, json};
 use timberline_client::{
     Admin, ApiError, ConfigChange, ConfigEntry, ConfigSource, DEAD_LETTER_TOPIC, Error, NewTopic,
-    QueueSummary, Reason, RedriveOptions, ResetTarget,
+    QueueSummary, Reason, RedriveOptions, ResetTarget, ResetTo,
 };
 
 use super::{failure, warn};
@@ -349,6 +349,35 @@ async fn start(admin: &Admin, queue: &str, targets: &[ResetTarget]) -> Result<()
     }
 }
 
+/// The partitions that a worker or a reset has left without a start. They start at their beginning,
+/// as the queue's lag has assumed.
+async fn unstarted(
+    admin: &Admin,
+    queue: &str,
+    topic: &str,
+) -> Result<Option<ResetTarget>, Failure> {
+    let mut target = ResetTarget {
+        topic: topic.to_owned(),
+        partitions: Vec::new(),
+        to: ResetTo::Earliest,
+    };
+    let outcomes = match admin
+        .reset_queue(queue, std::slice::from_ref(&target), true)
+        .await
+    {
+        // Changing only the settings needs no permission to read.
+        Err(error) if error.reason() == Some(Reason::PermissionDenied) => return Ok(None),
+        outcomes => outcomes.map_err(failure)?,
+    };
+    target.partitions.extend(
+        outcomes
+            .iter()
+            .filter(|at| at.before.is_none())
+            .map(|at| at.partition),
+    );
+    Ok((!target.partitions.is_empty()).then_some(target))
+}
+
 pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
     let (admin, queue) = (args.common.admin().await?, &args.queue);
     if args.topics.is_empty() {
@@ -398,6 +427,11 @@ pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
             partitions: Vec::new(),
             to: args.from.reset_to(),
         });
+    }
+    for topic in &args.topics {
+        if targets.iter().all(|target| target.topic != *topic) {
+            targets.extend(unstarted(&admin, queue, topic).await?);
+        }
     }
     if !targets.is_empty() {
         start(&admin, queue, &targets).await?;
