@@ -9,6 +9,7 @@ use timberline_proto::v1::{CallRegistryRequest, DescribeTopicRequest};
 use timberline_state::delays::time::DELIVER_AT;
 
 use super::input::{Format, Input, Parsed};
+use super::limits::retrying;
 use super::response::{Reply, Result, code_of, deciding, invalid, with_code};
 use super::time::delivery_ms;
 use super::{Call, named};
@@ -72,9 +73,17 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
         true => input.parse()?,
         false => call.compute(move || input.parse()).await?,
     };
-    let mut headers = records.iter().flat_map(|at| &at.record.headers);
-    if headers.any(|header| header.key == DELIVER_AT) {
-        agreed?;
+    let has_time = |at: &OutgoingRecord| {
+        at.record
+            .headers
+            .iter()
+            .any(|header| header.key == DELIVER_AT)
+    };
+    if agreed.is_err() && records.iter().any(has_time) {
+        // A new broker needs a moment. The times must then be computed again.
+        drop((records, times));
+        retrying(|| async { session.check_time() }).await?;
+        return Box::pin(produce(call, topic, partition)).await;
     }
     let (mut _memory, mut ids) = (limits.reserve(memory_of(&records))?, [None; 2]);
     if let Format::Schema(kind) = format {
