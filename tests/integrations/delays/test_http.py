@@ -178,16 +178,30 @@ def test_a_queue_starts_in_all_partitions(start):
     cluster.stop(3)
     cluster.api("PUT /queues/t", status=503)
     assert cluster.run("queue", "create", "by-command", "--topic", "t").returncode != 0
+    cluster.api("POST /queues/partial/receive", {"topic": "t"}, 503)
     cluster.start()
     cluster.api("PUT /queues/t")
+    cluster.command("queue", "create", "partial", "--topic", "t")
     cluster.command("queue", "create", "by-command", "--topic", "t")
     cluster.post("t", *({"partition": number} for number in range(3)))
     assert cluster.api("POST /queues/by-worker/receive", {"topic": "t", "wait_ms": 20_000})["records"]
-    for queue in ("t", "by-command", "by-worker"):
+    for queue in ("t", "by-command", "partial", "by-worker"):
         # This would skip the job of a partition without a start, as a Kafka client does.
         cluster.command("queue", "configure", queue, "--set", "share.auto.offset.reset=latest")
         for _ in range(2 if queue == "by-worker" else 3):
             assert cluster.api(f"POST /queues/{queue}/receive", {"wait_ms": 10_000})["records"], queue
+
+
+def test_the_brokers_retries_use_no_quota(start):
+    cluster = start(3)
+    cluster.create_topic("t", 3, {}, replicas=1)
+    led = {partition["leader"]: partition["partition"] for partition in cluster.api("GET /topics/t/partitions")}
+    cluster.command("quota", "set", "--of-user", "ANONYMOUS", "--produce", "100KiB")
+    cluster.stop(3)
+    cluster.post("t", {"value": "x" * 80_000, "partition": led[3]}, status=503)
+    with closing(HTTPConnection("127.0.0.1", cluster.api_port(), 20)) as client:
+        client.request("POST", f"/topics/t/partitions/{led[1]}", '{"records": [{}]}')
+        assert client.getresponse().status == 200
 
 
 def test_a_throttled_read_is_refused_in_the_end(cluster):

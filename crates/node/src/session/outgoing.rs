@@ -13,12 +13,14 @@ use timberline_proto::v1::{
 
 use super::calls::produce_once::{check_delayed, check_record, choose_partition, validate};
 use super::calls::{delays, queues::named};
-use super::{MetadataRetry, Operation, Session};
+use super::{Flow, MetadataRetry, Operation, Session};
 use crate::registry::Encoder;
 use crate::replication::partition::TopicHandle;
 
 /// Maximum size of the records in one call, which another broker may have to serve.
 const CALL_BYTES_MAX: usize = 3 << 20;
+/// A record's tag and length in a request.
+const RECORD_OVERHEAD_BYTES: usize = 2;
 const LEADER_WAIT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -63,6 +65,12 @@ impl Session {
     ) -> BoxFuture<'a, Result<Vec<ProduceOnceResult>, ApiError>> {
         Box::pin(async move {
             let topics = self.check_records(topic, &records).await?;
+            if self.is_admitted {
+                let bytes = records
+                    .iter()
+                    .map(|at| at.record.encoded_len() + RECORD_OVERHEAD_BYTES);
+                self.charge_quota(Flow::Produce, "", bytes.sum());
+            }
             let mut results = vec![ProduceOnceResult::default(); records.len()];
             let (mut groups, mut keyless) = (BTreeMap::<_, (Vec<_>, Vec<_>)>::new(), None);
             for (

@@ -66,7 +66,8 @@ pub(super) async fn produce_once(
 ) -> Result<ProduceOnceResponse, ApiError> {
     let node = &session.node;
     session.await_quota(Flow::Produce, "").await;
-    if !session.is_from_peer() {
+    // `Session::write_records` charges an admitted request once, however often it retries.
+    if !session.is_from_peer() && !session.is_admitted {
         session.charge_quota(Flow::Produce, "", request.encoded_len());
     }
     if request.records.is_empty() || request.records.len() > RECORDS_MAX {
