@@ -124,7 +124,37 @@ impl Mirror {
                 Err(Error::Rejected { .. }) => continue,
                 now => now?,
             };
+            let keys = (Arc::clone(name), 0)..=(Arc::clone(name), i32::MAX);
+            if settings::is_delay_topic(&now) && !settings::is_delay_topic(known) {
+                let is_renumbered = self
+                    .partitions
+                    .range(keys.clone())
+                    .any(|(_, at)| !at.positions.preserves_offsets);
+                if is_renumbered || self.abandoned.keys().any(|key| keys.contains(key)) {
+                    for (_, partition) in self.partitions.range_mut(keys) {
+                        partition.halted =
+                            Some(Halt::Permanent(settings::NEEDS_OFFSETS.to_owned()));
+                    }
+                    continue;
+                }
+            }
             let mut notes = settings::change(&admin, name, known, &now).await?;
+            if settings::is_delay_topic(&now) && !settings::is_delay_topic(known) {
+                let ranges =
+                    HashMap::<_, _>::from_iter(self.source.ranges(name, &view.topics[name]).await);
+                for copy in admin.describe_topic(name).await?.partitions {
+                    if let Some(partition) =
+                        self.partitions.get_mut(&(Arc::clone(name), copy.partition))
+                        && ranges.get(&copy.partition).is_some_and(|range| {
+                            partition.positions.target_offset_of(range.start)
+                                < copy.log_start_offset
+                        })
+                    {
+                        partition.halted =
+                            Some(Halt::Permanent(settings::LACKS_WAITING.to_owned()));
+                    }
+                }
+            }
             if *known != now {
                 let target = match admin.describe_config(name).await {
                     Err(error) if error.is_retriable() => return Err(error.into()),
@@ -293,6 +323,8 @@ impl Mirror {
         };
         let has_times = value("message.timestamp.type") != Some("LogAppendTime");
         let bytes_max = value(MESSAGE_BYTES).and_then(|value| value.parse().ok());
+        // The known settings may be those of an earlier topic with this name.
+        let is_delay_topic = settings::is_delay_topic(&self.source.settings(name).await?);
         let mut is_any_new = false;
         for state in &target_topic.partitions {
             let key = (Arc::clone(name), state.partition);
@@ -335,12 +367,7 @@ impl Mirror {
                     }
                 }
             }
-            if (is_other || !positions.preserves_offsets)
-                && self
-                    .settings
-                    .get(name)
-                    .is_some_and(|source| settings::is_delay_topic(source))
-            {
+            if (is_other || !positions.preserves_offsets) && is_delay_topic {
                 let reason = format!(
                     "{name}/{} is not copied: {}",
                     state.partition,

@@ -9,6 +9,7 @@ from tests.common.brokers import KAFKA
 from tests.common.processes import free_ports, wait_for
 from tests.integrations.registry.servers import RegistryCluster, call
 
+DAY_MS = 86_400_000
 DELIVER_AT = "timberline-deliver-at"
 
 
@@ -57,3 +58,12 @@ class ApiCluster(RegistryCluster):
 
     def await_waiting(self, topic: str, count: int) -> None:
         wait_for(f"{count} waiting records", lambda: self.api(f"GET /topics/{topic}/delays")["waiting"] == count, 60)
+
+
+def half_delivered(cluster: ApiCluster) -> None:
+    """Leaves a paused delay topic in which a delivered record lies between two waiting ones."""
+    cluster.with_delays("t")
+    cluster.post("t", {"value": "distant", "delay": "1h"}, {"value": "first", "delay": "1ms"})
+    cluster.await_values("t", "first")
+    cluster.command("delay", "pause", "t")
+    cluster.post("t", {"value": "second", "delay": "1ms"})

@@ -19,7 +19,7 @@ use crate::groups::is_checkpoint_group;
 use crate::labels::group_label;
 use crate::positions::Positions;
 use crate::queues;
-use crate::settings::{Setting, has_delays, is_delay_topic, shorter_defaults};
+use crate::settings::{NEEDS_OFFSETS, Setting, has_delays, is_delay_topic, shorter_defaults};
 use crate::source::Group;
 use crate::source::Topic;
 use crate::{Error, Mirror};
@@ -199,6 +199,9 @@ impl Mirror {
         }
         let mapping = run.renumbered.get(&(Arc::clone(topic), number));
         let same_offsets = self.preserves_offsets && mapping.is_none();
+        if !same_offsets && is_delay_topic(settings) {
+            return Ok(vec![NEEDS_OFFSETS.to_owned()]);
+        }
         let describe = |name, source: i64, target: i64| {
             (same_offsets && source != target).then(|| {
                 format!("the {name} offset is {source} in the source and {target} in the target")

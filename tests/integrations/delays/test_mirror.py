@@ -1,0 +1,157 @@
+"""Delayed delivery with the mirror."""
+
+
+import pytest
+
+from tests.common.brokers import GRPC, KAFKA
+from tests.common.processes import spawn, wait_for
+from tests.integrations.delays.support import DAY_MS, half_delivered, now_ms
+
+
+def test_a_mirror_continues_where_its_source_has_paused(start):
+    source, target = start(), start()
+    half_delivered(source)
+    source.with_delays("running")
+    source.create_topic("fixed", 1, {"delivery.delay.ms": 2000})
+    source.post("fixed", {"value": "withheld"})
+    target.command("mirror", "--from", source.addresses(KAFKA), "--until-end")
+    assert target.query("delay", "show", "running")["paused"]
+    target.await_waiting("t", 2)
+    target.command("delay", "resume", "t")
+    target.await_values("t", "first", "second")
+    target.await_values("fixed", "withheld")
+
+
+def test_a_mirror_refuses_a_replaced_delay_topic(start):
+    source, target = start(), start()
+    mirror = ["mirror", "--from", source.addresses(KAFKA)]
+    half_delivered(source)
+    target.command(*mirror, "--until-end")
+    source.command("topic", "delete", "t-delayed", "--yes")
+    source.command("delay", "enable", "t")
+    source.post("t", {"value": "new", "delay": "1h"})
+    assert "Delete the copy" in target.run(*mirror, "--dry-run").stdout
+    assert target.run(*mirror, "--until-end").returncode != 0
+    target.command("topic", "delete", "t-delayed", "--yes")
+    target.command(*mirror, "--until-end")
+    target.await_waiting("t", 1)
+    target.command("delay", "resume", "t")
+    assert "both clusters" in target.run(*mirror, "--dry-run").stdout
+    assert "not selected" in target.run(*mirror, "--dry-run", "--topic", "t").stdout
+
+
+def test_commands_warn_of_waiting_records(start):
+    source, target = start(), start()
+    mirror = ["mirror", "--from", source.addresses(KAFKA), "--until-end"]
+    half_delivered(source)
+    assert "stay" in source.run("topic", "delete", "t", "--dry-run").stderr
+    assert "never delivered" in source.run("topic", "delete", "t-delayed", "--dry-run").stderr
+    assert "not selected" in target.run(*mirror, "--topic", "t").stderr
+    target.command("delay", "enable", "t")
+    assert " 0 records copied" in target.run(*mirror).stdout
+    target.command("topic", "delete", "t-delayed", "--yes")
+    target.command(*mirror)
+    source.command("topic", "trim", "t-delayed", "--before", 1, "--yes")
+    assert "will deliver those that were cancelled" in target.run(*mirror).stderr
+
+
+def test_a_stopping_mirror_copies_a_new_delay(start, tmp_path):
+    source, target = start(), start()
+    source.create_topic("t", 1, {})
+    command = [target.binary, "mirror", "--from", source.addresses(KAFKA), "--bootstrap", target.addresses(GRPC), "--topic", "t"]
+    with spawn(command, tmp_path / "mirror.log", {}) as mirror:
+        try:
+            wait_for("the copy", lambda: target.api("GET /topics"))
+            source.command("topic", "config", "t", "--set", "delivery.delay.ms=5000")
+            source.command("delay", "enable", "t")
+        finally:
+            mirror.terminate()
+    assert target.query("delay", "show", "t")["delay_ms"] == 5000
+    assert "not selected" in (tmp_path / "mirror.log").read_text()
+
+
+def test_a_killed_mirror_resumes_while_its_copy_is_withheld(start, tmp_path):
+    source, target = start(), start()
+    source.create_topic("t", 1, {})
+    target.create_topic("t", 1, {"delivery.delay.ms": DAY_MS})
+    source.post("t", {"value": "first"})
+    mirror = ["mirror", "--from", source.addresses(KAFKA)]
+    with spawn([target.binary, *mirror, "--bootstrap", target.addresses(GRPC)], tmp_path / "mirror.log", {}) as killed:
+        try:
+            wait_for("the copy", lambda: target.api("GET /topics/t/delays")["withheld"], 60, 0.02)
+        finally:
+            killed.kill()
+    source.post("t", {"value": "second"})
+    target.command(*mirror, "--until-end")
+    target.command(*mirror, "--verify")
+    assert target.values("t") == []
+    target.command("topic", "config", "t", "--set", "delivery.delay.ms=1")
+    target.await_values("t", "first", "second")
+
+
+def test_a_mirror_reports_delays_that_it_cannot_preserve(start):
+    source, target = start(), start()
+    source.create_topic("t", 1, {})
+    source.create_topic("later", 1, {"delivery.target": "t"})
+    source.create_topic("fixed", 1, {"delivery.delay.ms": DAY_MS})
+    mirror = ["mirror", "--from", source.addresses(KAFKA)]
+    for mode in ("--dry-run", "--until-end", "--verify"):
+        result = target.run(*mirror, mode, "--topic", "t")
+        assert "later has the scheduled records of t" in result.stdout + result.stderr
+    plan = target.run(*mirror, "--dry-run", "--topic", "fixed").stdout
+    assert "starts anew" in plan
+    assert "not selected" not in plan
+
+
+def test_a_comparison_excuses_only_delivered_records(start):
+    source, target = start(), start()
+    mirror = ["mirror", "--from", source.addresses(KAFKA)]
+    for topic, delay in {"delivered": "1ms", "cancelled": "1h", "lost": "1h"}.items():
+        source.with_delays(topic)
+        source.post(topic, {"value": "a", "delay": delay, "timestamp_ms": 1 if delay == "1h" else now_ms()})
+    source.await_values("delivered", "a")
+    source.command("delay", "pause", "delivered")
+    target.command(*mirror, "--until-end")
+    target.await_waiting("delivered", 0)
+    codes = []
+    for cluster, topic in ((source, "delivered"), (source, "cancelled"), (target, "lost")):
+        cluster.command("topic", "trim", f"{topic}-delayed", "--before", 1, "--yes")
+        codes.append(target.run(*mirror, "--verify", "--topic", f"{topic}*").returncode)
+    assert codes == [0, 3, 3]
+
+
+def test_a_mirror_applies_the_settings_of_delays_together(start, tmp_path):
+    source, target = start(1, {"log.retention_bytes": "1GiB"}), start(1, {"limits.message_bytes_max": "4MiB"})
+    source.command("topic", "create", "t", "later")
+    command = [target.binary, "mirror", "--from", source.addresses(KAFKA), "--bootstrap", target.addresses(GRPC)]
+    with spawn(command, tmp_path / "mirror.log", {}) as mirror:
+        try:
+            wait_for("the copies", lambda: len(target.api("GET /topics")) == 2)
+            source.command("topic", "config", "later", "--set", "delivery.target=t", "--set", "max.message.bytes=8000000")
+        finally:
+            mirror.terminate()
+    assert target.query("delay", "show", "t")["paused"]
+
+
+@pytest.mark.parametrize("flaw", ["renumbered", "expired"])
+def test_a_running_mirror_refuses_an_unsuitable_copy_of_a_new_delay_topic(start, tmp_path, flaw):
+    source, target = start(), start()
+    source.command("topic", "create", "t", "later", "-p", 1)
+    source.post("later", {"value": "old"})
+    arguments = ["mirror", "--from", source.addresses(KAFKA)]
+    with spawn([target.binary, *arguments, "--bootstrap", target.addresses(GRPC)], tmp_path / "mirror.log", {}) as mirror:
+        try:
+            wait_for("the copies", lambda: len(target.api("GET /topics")) == 2)
+            target.await_values("later", "old")
+            if flaw == "renumbered":
+                source.command("topic", "delete", "later", "--yes")
+                source.create_topic("later", 1, {})
+                source.post("later", {"value": "new"})
+                target.await_values("later", "old", "new")
+            target.command("topic", "trim", "later", "--before", 1, "--yes")
+            source.command("topic", "config", "later", "--set", "delivery.target=t", "--set", "delivery.paused=true")
+        finally:
+            mirror.terminate()
+    assert mirror.returncode == 1
+    assert "Delete the copy" in (tmp_path / "mirror.log").read_text()
+    assert target.run(*arguments, "--verify").returncode == 3
