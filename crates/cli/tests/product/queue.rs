@@ -152,14 +152,15 @@ fn a_damaged_record_is_reported_and_not_delivered() {
         }
     }
     let worker = spawn(broker.command(["queue", "work", "t", "-n", "2"]));
-    let problem = wait_for("the damage is reported", || {
+    // Until the leader has reported, the problem is the failure to compute the lag.
+    wait_for("the damage is reported", || {
         let queue = describe(&broker, "t");
         assert_ne!(queue["accepted"], 2, "{queue}");
         queue["partitions"][0]["problem"]
-            .as_str()
-            .map(str::to_owned)
+            .as_str()?
+            .contains("cannot read offset 1")
+            .then_some(())
     });
-    assert!(problem.contains("cannot read offset 1"), "{problem}");
     broker
         .run(&[
             "topic",
