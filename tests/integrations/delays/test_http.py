@@ -110,6 +110,12 @@ def test_a_queue_gets_its_deleted_topic_back(cluster):
     assert cluster.values("q") == []
 
 
+def test_an_existing_queue_gets_delays_for_its_own_topic(cluster):
+    cluster.api("PUT /queues/q", {"topic": "t"})
+    cluster.command("queue", "create", "q", "--delays")
+    assert cluster.api("GET /topics") == ["t", "t-delayed"]
+
+
 def test_a_queue_whose_delays_cannot_work_is_refused(cluster):
     cluster.api("PUT /queues/q", {"delays": True, "dead_letters": "q-delayed"}, 422)
     cluster.with_delays("q", 3)

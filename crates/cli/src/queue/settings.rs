@@ -119,7 +119,8 @@ Examples:
 pub(super) struct CreateArgs {
     /// The queue's name, which Kafka clients use as their group ID.
     queue: String,
-    /// The topic to read; repeatable [default: the queue's name].
+    /// The topic to read; repeatable [default: the queue's name, or if there is no such topic, those
+    /// that the queue already reads].
     #[arg(long = "topic", value_name = "TOPIC", add = ArgValueCandidates::new(topics))]
     topics: Vec<String>,
     /// Where to start in an existing topic: beginning, end, OFFSET or TIME.
@@ -378,10 +379,24 @@ async fn unstarted(
     Ok((!target.partitions.is_empty()).then_some(target))
 }
 
+/// The topic with the queue's name, unless that does not exist and the queue already reads others.
+async fn default_topics(admin: &Admin, queue: &str) -> Result<Vec<String>, Failure> {
+    let mut topics = match admin.describe_queue(queue).await {
+        Ok(known) => Vec::from_iter(known.partitions.into_iter().map(|at| at.topic)),
+        Err(error) if error.is_retriable() => return Err(error.into()),
+        Err(_) => Vec::new(),
+    };
+    topics.dedup();
+    if topics.is_empty() || admin.describe_topic(queue).await.is_ok() {
+        topics = vec![queue.to_owned()];
+    }
+    Ok(topics)
+}
+
 pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
     let (admin, queue) = (args.common.admin().await?, &args.queue);
     if args.topics.is_empty() {
-        args.topics.push(queue.clone());
+        args.topics = default_topics(&admin, queue).await?;
     }
     let before = admin.describe_queue_config(queue).await.unwrap_or_default();
     let configured = before.iter().find(|entry| entry.key == DEAD_LETTER_TOPIC);
