@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use timberline_client::{
-    Admin, ConfigChange, Error as ClientError, QueueDescription, Reason, ResetTarget, ResetTo,
+    Admin, ConfigChange, ConfigSource, DEAD_LETTER_TOPIC, Error as ClientError, QueueDescription,
+    Reason, ResetTarget, ResetTo,
 };
 
 use crate::Error;
@@ -21,6 +22,8 @@ pub(crate) struct CopiedQueue {
     targets: Vec<ResetTarget>,
     /// The group has consumed in the target, and is left unchanged from then on.
     has_migrated: bool,
+    /// Whether its dead-letter topic was being copied at the last pass.
+    has_dead_letter_copy: bool,
 }
 
 /// The queue in the target, if it exists.
@@ -80,6 +83,14 @@ impl CopiedQueue {
         let settings: BTreeMap<_, _> = explicit
             .map(|setting| (setting.key, setting.value))
             .collect();
+        // The target rejects a dead-letter topic until that exists, so set it again then.
+        let has_copy = settings
+            .get(DEAD_LETTER_TOPIC)
+            .is_some_and(|name| partitions.contains_key(&(name.as_str().into(), 0)));
+        if has_copy && !self.has_dead_letter_copy {
+            self.settings.remove(DEAD_LETTER_TOPIC);
+        }
+        self.has_dead_letter_copy = has_copy;
         if (&targets, &settings) == (&self.targets, &self.settings) {
             return Ok(true);
         }
@@ -168,6 +179,17 @@ impl CopiedQueue {
                     }
                     result => result?,
                 }
+            }
+        }
+        // An earlier run may have copied these, but an operator may also have set them.
+        for entry in admin.describe_queue_config(group).await.unwrap_or_default() {
+            if entry.source == ConfigSource::Topic && !settings.contains_key(&entry.key) {
+                notes.push(format!(
+                    "{}: {}={} is set only in the target",
+                    group_label(group),
+                    entry.key,
+                    entry.value
+                ));
             }
         }
         self.settings = settings;

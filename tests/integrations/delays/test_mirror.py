@@ -1,6 +1,8 @@
 """Delayed delivery with the mirror."""
 
 
+import json
+
 import pytest
 
 from tests.common.brokers import GRPC, KAFKA
@@ -155,3 +157,19 @@ def test_a_running_mirror_refuses_an_unsuitable_copy_of_a_new_delay_topic(start,
     assert mirror.returncode == 1
     assert "Delete the copy" in (tmp_path / "mirror.log").read_text()
     assert target.run(*arguments, "--verify").returncode == 3
+
+
+def test_a_mirror_follows_the_settings_of_a_queue(start, tmp_path):
+    source, target = start(), start()
+    source.api("PUT /queues/q", {"dead_letters": "dead"})
+    source.command("topic", "delete", "dead", "--yes")
+    target.command("queue", "configure", "q", "--attempts", 1)
+    log = tmp_path / "mirror.log"
+    with spawn([target.binary, "mirror", "--from", source.addresses(KAFKA), "--bootstrap", target.addresses(GRPC)], log, {}) as mirror:
+        try:
+            wait_for("the rejection", lambda: "a setting is not copied" in log.read_text(), 60)
+            source.create_topic("dead", 1, {})
+            wait_for("the setting", lambda: '"dead"' in json.dumps(target.query("queue", "configure", "q")), 30)
+        finally:
+            mirror.terminate()
+    assert "share.delivery.count.limit=1 is set only in the target" in log.read_text()

@@ -334,6 +334,9 @@ impl Page {
                 true => format!(
                     "the queue no longer reads {topic:?}; add it again with `timberline queue create QUEUE --topic TOPIC --from end`"
                 ),
+                false if !exists && session.node.directory.by_name(&topic).is_some() => format!(
+                    "the original at offset {offset} belongs to another topic named {topic:?}, which was deleted or is in the cluster that this one was mirrored from{cause}. After a mirror, dead letters that were redriven there count again; trim them first"
+                ),
                 false => format!(
                     "the original at offset {offset} is no longer in partition {} of {topic:?}{cause}",
                     origin.partition
