@@ -5,6 +5,8 @@
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::Range;
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rand::Rng;
 use serde::{Deserialize, Serialize};
@@ -22,6 +24,10 @@ pub const BASE_PORT: u16 = 7071;
 const KAFKA_PORT: u16 = 9092;
 /// Port spacing between consecutive brokers.
 const STEP: u16 = 10;
+
+/// Where the search continues, because a broker may not have bound the last ports yet.
+static NEXT: LazyLock<AtomicUsize> =
+    LazyLock::new(|| rand::rng().random_range(0..PORTS.len()).into());
 
 /// A broker's listen addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,19 +62,14 @@ impl BrokerAddresses {
     pub fn free_for(brokers: usize) -> Result<Vec<BrokerAddresses>> {
         // Keep every port bound until all are chosen, so that they are distinct.
         let mut held = Vec::new();
-        let mut port = rand::rng().random_range(PORTS);
         for _ in 0..TRIES_MAX {
             if held.len() == PORTS_PER_BROKER * brokers {
                 break;
             }
+            let port = PORTS.start + (NEXT.fetch_add(1, Ordering::Relaxed) % PORTS.len()) as u16;
             if let Ok(listener) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
                 held.push((listener, loopback(port)));
             }
-            port = if port + 1 == PORTS.end {
-                PORTS.start
-            } else {
-                port + 1
-            };
         }
         if held.len() < PORTS_PER_BROKER * brokers {
             return Err(Error::Invalid(
