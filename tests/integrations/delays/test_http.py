@@ -104,9 +104,10 @@ def test_any_broker_serves_a_job(start):
 
 
 def test_a_queue_gets_its_deleted_topic_back(cluster):
-    cluster.api("PUT /queues/q")
+    cluster.api("PUT /queues/q", {"delays": True})
+    cluster.command("topic", "add-partitions", "q", "--total", 3)
     cluster.command("topic", "delete", "q", "--yes")
-    cluster.api("PUT /queues/q")
+    cluster.api("PUT /queues/q", {"delays": True})
     assert cluster.values("q") == []
 
 

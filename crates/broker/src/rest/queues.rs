@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use timberline_node::{DEAD_LETTER_PROBLEM, Operation, Resource};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{self, AcknowledgeType, reset_offsets_item::To};
+use timberline_state::metadata::plan::delay_topic_of;
 use timberline_state::queues::settings::DEAD_LETTER_TOPIC;
 use tokio::time::Instant;
 
@@ -63,9 +64,13 @@ fn unless<T>(reason: Reason, result: Result<T, ApiError>) -> Result<Option<T>, A
 
 async fn ensure_topic(call: &Call<'_>, name: &str) -> Result<(), ApiError> {
     if call.session.topic_id(name).is_none() {
+        // The records of a deleted target wait for the same partitions.
+        let cluster = call.session.overview()?;
+        let waiting =
+            delay_topic_of(&cluster.table(), name).map(|source| source.partitions.len() as i32);
         let request = v1::CreateTopicRequest {
             name: name.to_owned(),
-            partitions: 1,
+            partitions: waiting.unwrap_or(1),
             ..Default::default()
         };
         unless(Reason::TopicExists, call.session.call(request).await)?;
