@@ -195,6 +195,18 @@ impl Mirror {
             if !is_copied || is_checkpoint_group(&group, &offsets) {
                 continue;
             }
+            if is_share_group {
+                let topics = offsets
+                    .iter()
+                    .map(|item| &*item.topic)
+                    .filter(|name| self.options.includes(name, false));
+                // The probe below reports a target that cannot have this queue.
+                differences.extend(
+                    crate::queues::omissions(&admin, &group, topics.collect())
+                        .await
+                        .unwrap_or_default(),
+                );
+            }
             let probed = match is_share_group {
                 // A change without effect checks the name and the feature level.
                 true => admin.validate_queue_config(&group, &[]).await,

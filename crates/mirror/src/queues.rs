@@ -1,7 +1,7 @@
 //! Copies the settings and start offsets of share groups. Records that the source finished after a
 //! start offset are delivered again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use timberline_client::{
@@ -45,6 +45,26 @@ fn has_consumed(queue: &QueueDescription) -> bool {
         })
 }
 
+/// Reports the topics that a queue in the target does not read, and no longer gets because workers
+/// have used it.
+pub(crate) async fn omissions(
+    admin: &Admin,
+    group: &str,
+    mut topics: BTreeSet<&str>,
+) -> Result<Vec<String>, ClientError> {
+    let Some(queue) = describe(admin, group).await?.filter(has_consumed) else {
+        return Ok(Vec::new());
+    };
+    topics.retain(|topic| queue.partitions.iter().all(|at| at.topic != *topic));
+    let label = group_label(group);
+    let note = |topic| {
+        format!(
+            "{label} has been used in the target, so its positions in {topic} are not copied; set those of the source with `timberline queue reset --topic {topic} --partition N --to OFFSET`"
+        )
+    };
+    Ok(topics.into_iter().map(note).collect())
+}
+
 impl CopiedQueue {
     /// Copies one group, and returns whether it reads a mirrored topic. Settings and offsets that
     /// the target rejects are added to `notes`.
@@ -75,6 +95,12 @@ impl CopiedQueue {
                 });
             }
         }
+        let topics = || targets.iter().map(|target| &*target.topic).collect();
+        if self.has_migrated && targets.len() != self.targets.len() {
+            notes.extend(omissions(admin, group, topics()).await?);
+            self.targets = targets;
+            return Ok(is_mirrored);
+        }
         if targets.is_empty() || self.has_migrated {
             return Ok(is_mirrored);
         }
@@ -97,7 +123,9 @@ impl CopiedQueue {
         self.has_migrated = describe(admin, group)
             .await?
             .is_some_and(|queue| has_consumed(&queue));
-        if !self.has_migrated {
+        if self.has_migrated {
+            notes.extend(omissions(admin, group, topics()).await?);
+        } else {
             self.copy_offsets(admin, group, targets, notes).await?;
             self.copy_settings(admin, group, settings, notes).await?;
         }
@@ -169,10 +197,14 @@ impl CopiedQueue {
         // Some settings are valid only together, but an invalid one must not block the others.
         if !changes.is_empty() && admin.alter_queue_config(group, &changes).await.is_err() {
             for change in changes {
+                let until = match change.key == DEAD_LETTER_TOPIC && !self.has_dead_letter_copy {
+                    true => " unless the mirror copies the dead-letter topic later",
+                    false => "",
+                };
                 match admin.alter_queue_config(group, &[change]).await {
                     Err(ClientError::Api(error)) if error.reason == Some(Reason::InvalidConfig) => {
                         notes.push(format!(
-                            "{}: a setting is not copied: {}",
+                            "{}: a setting is not copied{until}: {}",
                             group_label(group),
                             error.message
                         ));

@@ -173,3 +173,14 @@ def test_a_mirror_follows_the_settings_of_a_queue(start, tmp_path):
         finally:
             mirror.terminate()
     assert "share.delivery.count.limit=1 is set only in the target" in log.read_text()
+
+
+def test_a_mirror_reports_the_positions_that_a_used_queue_lacks(start):
+    source, target = start(), start()
+    source.api("PUT /queues/q", {"topic": "second"})
+    target.api("PUT /queues/q", {"topic": "first"})
+    target.post("first", {"value": "job"})
+    target.command("queue", "work", "q", "-n", 1)
+    for mode in ("--dry-run", "--until-end"):
+        result = target.run("mirror", "--from", source.addresses(KAFKA), mode)
+        assert "its positions in second are not copied" in result.stdout + result.stderr

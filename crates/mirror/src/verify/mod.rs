@@ -280,7 +280,7 @@ impl Mirror {
                 run.result.notes.push(format!("{topic}/{number}: the copy may deliver records that were cancelled in the source; trim it to offset {source_start}"));
             } else if has_extra && !is_compacted {
                 run.result.notes.push(format!(
-                    "{topic}/{number}: the source has deleted records that the target still has, by a trim or under an earlier retention limit. They count as differences, but do not show that the copy is damaged"
+                    "{topic}/{number}: the source has deleted records that the target still has, by a trim, under an earlier retention limit or with an earlier topic of this name. They count as differences, but do not show that the copy is damaged"
                 ));
             }
             if deleted.expired > 0 {
