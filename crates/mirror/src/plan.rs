@@ -8,6 +8,7 @@ use crate::groups::is_checkpoint_group;
 use crate::labels::group_label;
 use crate::partition::NOT_A_COPY;
 use crate::positions::Positions;
+use crate::queues::migration_note;
 use crate::settings;
 use crate::source::{SourceMetadata, Topic};
 use crate::{Error, Mirror};
@@ -196,16 +197,8 @@ impl Mirror {
                 continue;
             }
             if is_share_group {
-                let topics = offsets
-                    .iter()
-                    .map(|item| &*item.topic)
-                    .filter(|name| self.options.includes(name, false));
                 // The probe below reports a target that cannot have this queue.
-                differences.extend(
-                    crate::queues::omissions(&admin, &group, topics.collect())
-                        .await
-                        .unwrap_or_default(),
-                );
+                differences.extend(migration_note(&admin, &group).await.unwrap_or_default());
             }
             let probed = match is_share_group {
                 // A change without effect checks the name and the feature level.

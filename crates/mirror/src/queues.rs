@@ -1,7 +1,7 @@
 //! Copies the settings and start offsets of share groups. Records that the source finished after a
 //! start offset are delivered again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use timberline_client::{
@@ -45,24 +45,13 @@ fn has_consumed(queue: &QueueDescription) -> bool {
         })
 }
 
-/// Reports the topics that a queue in the target does not read, and no longer gets because workers
-/// have used it.
-pub(crate) async fn omissions(
+/// The note for a queue that is no longer copied, because workers have used it in the target.
+pub(crate) async fn migration_note(
     admin: &Admin,
     group: &str,
-    mut topics: BTreeSet<&str>,
-) -> Result<Vec<String>, ClientError> {
-    let Some(queue) = describe(admin, group).await?.filter(has_consumed) else {
-        return Ok(Vec::new());
-    };
-    topics.retain(|topic| queue.partitions.iter().all(|at| at.topic != *topic));
-    let label = group_label(group);
-    let note = |topic| {
-        format!(
-            "{label} has been used in the target, so its positions in {topic} are not copied; set those of the source with `timberline queue reset --topic {topic} --partition N --to OFFSET`"
-        )
-    };
-    Ok(topics.into_iter().map(note).collect())
+) -> Result<Option<String>, ClientError> {
+    let used = describe(admin, group).await?.filter(has_consumed);
+    Ok(used.map(|_| format!("{} has been used in the target, so its positions and settings are no longer copied. For a topic that has yet to move, --verify shows the offsets for `timberline queue reset QUEUE --topic TOPIC --partition N --to OFFSET`", group_label(group))))
 }
 
 impl CopiedQueue {
@@ -95,12 +84,6 @@ impl CopiedQueue {
                 });
             }
         }
-        let topics = || targets.iter().map(|target| &*target.topic).collect();
-        if self.has_migrated && targets.len() != self.targets.len() {
-            notes.extend(omissions(admin, group, topics()).await?);
-            self.targets = targets;
-            return Ok(is_mirrored);
-        }
         if targets.is_empty() || self.has_migrated {
             return Ok(is_mirrored);
         }
@@ -120,11 +103,9 @@ impl CopiedQueue {
         if (&targets, &settings) == (&self.targets, &self.settings) {
             return Ok(true);
         }
-        self.has_migrated = describe(admin, group)
-            .await?
-            .is_some_and(|queue| has_consumed(&queue));
-        if self.has_migrated {
-            notes.extend(omissions(admin, group, topics()).await?);
+        if let Some(note) = migration_note(admin, group).await? {
+            self.has_migrated = true;
+            notes.push(note);
         } else {
             self.copy_offsets(admin, group, targets, notes).await?;
             self.copy_settings(admin, group, settings, notes).await?;

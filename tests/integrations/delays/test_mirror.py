@@ -183,4 +183,5 @@ def test_a_mirror_reports_the_positions_that_a_used_queue_lacks(start):
     target.command("queue", "work", "q", "-n", 1)
     for mode in ("--dry-run", "--until-end"):
         result = target.run("mirror", "--from", source.addresses(KAFKA), mode)
-        assert "its positions in second are not copied" in result.stdout + result.stderr
+        assert "its positions and settings are no longer copied" in result.stdout + result.stderr
+    assert "second/0 in the target, instead of 0" in target.run("mirror", "--from", source.addresses(KAFKA), "--verify").stdout

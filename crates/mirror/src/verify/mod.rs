@@ -368,7 +368,9 @@ impl Mirror {
                 Some(offset) => Some(format!(
                     "is at offset {offset} of {topic}/{number} in the target instead of {expected}"
                 )),
-                None => Some(format!("has no offset for {topic}/{number} in the target")),
+                None => Some(format!(
+                    "has no offset for {topic}/{number} in the target, instead of {expected}"
+                )),
             }
         });
         Ok(differences.next().map(|first| match differences.count() {
