@@ -182,12 +182,8 @@ impl Groups {
                 result.problems.insert(problem);
             }
             Err(error) => {
-                notes.push(format!(
-                    "{} is not copied: {}",
-                    group_label(&group),
-                    error.cause()
-                ));
-                self.uncopyable.insert(group);
+                let problem = format!("{} is not copied: {}", group_label(&group), error.cause());
+                result.problems.insert(problem);
             }
         }
         notes.retain(|note| self.reported.insert(note.clone()));

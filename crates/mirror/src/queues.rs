@@ -41,7 +41,8 @@ fn has_consumed(queue: &QueueDescription) -> bool {
     let mut partitions = queue.partitions.iter();
     queue.workers > 0
         || partitions.any(|at| {
-            at.accepted + at.dead_lettered + at.dropped + at.retrying + at.dead_letters_pending > 0
+            let finished = at.accepted + at.dead_lettered + at.dropped + at.discarded;
+            finished + at.locked + at.retrying + at.dead_letters_pending > 0
         })
 }
 

@@ -104,9 +104,9 @@ pub(crate) fn is_delay_topic(settings: &[Setting]) -> bool {
 }
 
 /// Why a delay topic's records cannot follow those of its predecessor.
-pub(crate) const NEEDS_OFFSETS: &str = "it is a delay topic, and its copy has records of an earlier topic, or other offsets. Delete the copy and start the mirror again";
+pub(crate) const NEEDS_OFFSETS: &str = "it is a delay topic, and its copy has records of an earlier topic, or other offsets. Delete the copy and start the mirror again. If producers or deliveries have started there, exclude the topic instead";
 
-pub(crate) const LACKS_WAITING: &str = "it has become a delay topic, but its copy has deleted records under the earlier retention. Delete the copy and start the mirror again";
+pub(crate) const LACKS_WAITING: &str = "it has become a delay topic, but its copy has deleted records under the earlier retention. Delete the copy and start the mirror again. If producers or deliveries have started there, exclude the topic instead";
 
 /// Whether the topic has either kind of delay.
 pub(crate) fn has_delays(settings: &[Setting]) -> bool {

@@ -175,13 +175,15 @@ def test_a_mirror_follows_the_settings_of_a_queue(start, tmp_path):
     assert "share.delivery.count.limit=1 is set only in the target" in log.read_text()
 
 
-def test_a_mirror_reports_the_positions_that_a_used_queue_lacks(start):
+@pytest.mark.parametrize("use", ["work q -n 1", "discard q --partition 0 --offset 0 --yes"])
+def test_a_mirror_reports_the_positions_that_a_used_queue_lacks(start, use):
     source, target = start(), start()
+    source.create_topic("second", 2, {})
     source.api("PUT /queues/q", {"topic": "second"})
     target.api("PUT /queues/q", {"topic": "first"})
     target.post("first", {"value": "job"})
-    target.command("queue", "work", "q", "-n", 1)
+    target.command("queue", *use.split())
     for mode in ("--dry-run", "--until-end"):
         result = target.run("mirror", "--from", source.addresses(KAFKA), mode)
         assert "its positions and settings are no longer copied" in result.stdout + result.stderr
-    assert "second/0 in the target, instead of 0" in target.run("mirror", "--from", source.addresses(KAFKA), "--verify").stdout
+    assert "second/1 in the target, instead of 0" in target.run("mirror", "--from", source.addresses(KAFKA), "--verify").stdout

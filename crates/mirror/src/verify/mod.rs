@@ -373,6 +373,11 @@ impl Mirror {
                 )),
             }
         });
+        // The mirror leaves a used queue alone, so its operator needs every offset.
+        if listed.is_share_group {
+            let all = Vec::from_iter(differences).join("; ");
+            return Ok((!all.is_empty()).then(|| format!("{} {all}", group_label(group))));
+        }
         Ok(differences.next().map(|first| match differences.count() {
             0 => format!("{} {first}", group_label(group)),
             more => format!(
