@@ -81,6 +81,8 @@ def test_one_invalid_record_fails_the_request(cluster):
     assert cluster.post("t?delay=1ms", {"headers": [{"key": DELIVER_AT, "value": str(own)}]})["offsets"][0]["deliver_at"] == own
     cluster.api("PUT /queues/q", {"dead_letters": "a b"}, 422)
     assert cluster.api("GET /topics") == ["t", "t-delayed"]
+    cluster.api("PUT /queues/t-delayed", {"delays": True}, 422)
+    assert "must read its target" in cluster.run("queue", "create", "t-delayed", "--delays").stderr
     assert cluster.values("t") == []
 
 
@@ -117,12 +119,15 @@ def test_an_existing_queue_gets_delays_for_its_own_topic(cluster):
     cluster.api("PUT /queues/q", {"topic": "t"})
     cluster.command("queue", "create", "q", "--delays")
     assert cluster.api("GET /topics") == ["t", "t-delayed"]
+    cluster.api("PUT /queues/t-delayed", {"delays": True}, 422)
+    assert "must read its target" in cluster.run("queue", "create", "t-delayed", "--delays").stderr
 
 
 def test_a_queue_whose_delays_cannot_work_is_refused(cluster):
     cluster.api("PUT /queues/q", {"delays": True, "dead_letters": "q-delayed"}, 422)
     cluster.with_delays("q", 3)
     cluster.command("topic", "delete", "q", "--yes")
+    cluster.create_topic("q", 1, {})
     assert "needs 3" in cluster.api("PUT /queues/q", {"delays": True}, 422)["message"]
 
 

@@ -12,6 +12,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{self, AcknowledgeType, reset_offsets_item::To};
 use timberline_state::metadata::plan::delay_topic_of;
 use timberline_state::queues::settings::DEAD_LETTER_TOPIC;
+use timberline_state::topic::delivery::target_of;
 use tokio::time::Instant;
 
 use super::input::List;
@@ -150,6 +151,14 @@ pub(super) async fn create(call: &Call<'_>, queue: &str) -> Result<Reply> {
     }
     if delays && dead_letters == Some(format!("{topic}-delayed")) {
         return Err(invalid("the delay topic cannot receive the dead letters"));
+    }
+    if delays
+        && let Some(found) = session.overview()?.table().topic_named(&topic)
+        && let Some(target) = target_of(&found.config)
+    {
+        return Err(invalid(format!(
+            "`{topic}` is a delay topic; the queue must read its target `{target}`"
+        )));
     }
     timberline_state::topic::name::check(&topic)?;
     // The queue comes last, so that no job can fail before it has its dead-letter topic.

@@ -419,6 +419,19 @@ pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
             "the delay topic cannot receive the dead letters",
         ));
     }
+    for topic in args.topics.iter().filter(|_| args.delays) {
+        let source = admin
+            .describe_delays(topic, 0)
+            .await
+            .ok()
+            .and_then(|at| at.delay_topic);
+        if let Some(source) = source.filter(|source| source.name == *topic) {
+            return Err(Failure::usage(format!(
+                "`{topic}` is a delay topic; the queue must read its target `{}`",
+                source.target
+            )));
+        }
+    }
     // Create no topic in a cluster that cannot have queues.
     admin.validate_queue_config(queue, &[]).await?;
     let known = match admin.describe_queue(queue).await {
