@@ -284,8 +284,12 @@ impl Mirror {
                 ));
             }
             if deleted.expired > 0 {
+                let cause = match is_delay_topic(settings) {
+                    true => "they no longer wait, and are deleted",
+                    false => "retention has deleted them",
+                };
                 run.result.notes.push(format!(
-                    "{topic}/{number}: records not compared, because retention has deleted them in the {cluster}: {}",
+                    "{topic}/{number}: records not compared, because {cause} in the {cluster}: {}",
                     deleted.expired
                 ));
             }
