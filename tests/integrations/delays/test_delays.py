@@ -132,6 +132,8 @@ def test_an_unsuitable_target_is_reported_during_a_pause(cluster):
     assert "does not exist" in cluster.command("delay", "show", "t-delayed")
     cluster.create_topic("t", 4, {})
     assert "add-partitions t-delayed --total 4" in cluster.command("delay", "show", "t")
+    cluster.command("delay", "enable", "t-delayed")
+    cluster.post("t", {"delay": "1h"})
 
 
 def test_the_longest_delay_is_accepted(cluster):

@@ -109,7 +109,8 @@ def test_a_queue_gets_its_deleted_topic_back(cluster):
     cluster.api("PUT /queues/q", {"delays": True})
     cluster.command("topic", "add-partitions", "q", "--total", 3)
     cluster.command("topic", "delete", "q", "--yes")
-    cluster.command("queue", "create", "q", "--delays")
+    cluster.command("queue", "create", "q")
+    assert len(cluster.api("GET /topics/q/partitions")) == 3
     cluster.command("topic", "delete", "q", "--yes")
     cluster.api("PUT /queues/q", {"delays": True})
     assert cluster.values("q") == []

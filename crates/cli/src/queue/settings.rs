@@ -95,7 +95,7 @@ impl SettingArgs {
         let Some(topic) = &self.dead_letters else {
             return Ok(None);
         };
-        let created = ensure_topic(admin, topic, 1).await?;
+        let created = ensure_topic(admin, topic).await?;
         let change = [ConfigChange::set(DEAD_LETTER_TOPIC, topic)];
         let altered = admin.alter_queue_config(queue, &change).await;
         if altered.is_err() && created.is_some() {
@@ -280,16 +280,22 @@ pub(crate) async fn warn_of_ordered_queues(admin: &Admin, topic: &str) {
 }
 
 /// Returns the topic if it had to be created.
-async fn ensure_topic(
-    admin: &Admin,
-    topic: &str,
-    partitions: i32,
-) -> Result<Option<String>, Failure> {
+async fn ensure_topic(admin: &Admin, topic: &str) -> Result<Option<String>, Failure> {
     match admin.describe_topic(topic).await {
         Err(error) if error.reason() == Some(Reason::UnknownTopic) => {}
         described => return Ok(described.map(|_| None)?),
     }
-    admin.create_topic(NewTopic::new(topic, partitions)).await?;
+    // The delayed records of a deleted topic wait for the same partitions.
+    let partitions = match admin.describe_delays(topic, 0).await {
+        Err(Error::Api(error)) => error
+            .metadata
+            .get("delay_partitions")
+            .and_then(|count| count.parse().ok()),
+        _ => None,
+    };
+    admin
+        .create_topic(NewTopic::new(topic, partitions.unwrap_or(1)))
+        .await?;
     Ok(Some(topic.to_owned()))
 }
 
@@ -453,14 +459,7 @@ pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
             .flat_map(|queue| &queue.partitions)
             .all(|at| at.topic != **topic)
     }) {
-        // The records of a deleted target wait for the same partitions.
-        let mut partitions = 1;
-        if args.delays
-            && let Ok(delays) = admin.describe_delays(&format!("{topic}-delayed"), 0).await
-        {
-            partitions = partitions.max(delays.partitions.len() as i32);
-        }
-        created.extend(ensure_topic(&admin, topic, partitions).await?);
+        created.extend(ensure_topic(&admin, topic).await?);
         targets.push(ResetTarget {
             topic: topic.clone(),
             partitions: Vec::new(),

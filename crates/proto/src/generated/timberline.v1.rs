@@ -13999,6 +13999,7 @@ pub struct DelayTopic {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DescribeDelaysRequest {
+    /// If it is missing but has a delay topic, UNKNOWN_TOPIC has that one's count in `delay_partitions`.
     /// A topic, or its delay topic.
     #[prost(string, tag = "1")]
     pub topic: ::prost::alloc::string::String,

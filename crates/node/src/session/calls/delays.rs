@@ -24,7 +24,13 @@ const RETENTION: &str = "retention.ms";
 /// A topic and its delay topic. A delay topic is its own.
 fn look_up(session: &Session, name: &str) -> Result<(Arc<Topic>, Option<Arc<Topic>>), ApiError> {
     let table = session.node.metadata.table();
-    let topic = plan::resolve(&table, Some(&named(name)))?;
+    let topic =
+        plan::resolve(&table, Some(&named(name))).map_err(|error| {
+            match delay_topic_of(&table, name) {
+                Some(source) => error.with("delay_partitions", source.partitions.len()),
+                None => error,
+            }
+        })?;
     let source = target_of(&topic.config)
         .map(|_| topic)
         .or_else(|| delay_topic_of(&table, name));
@@ -107,16 +113,18 @@ pub(super) async fn enable(
     let partitions = topic.partitions.len() as i32;
     if let Some(source) = source {
         let target = target_of(&source.config).unwrap_or_default();
-        delivery_target(
+        let wanted = delivery_target(
             &session.node.metadata.table(),
             target,
             source.partitions.len(),
-        )?;
-        if source.partitions.len() < topic.partitions.len() {
+        )?
+        .partitions
+        .len();
+        if source.partitions.len() < wanted {
             session
                 .call(v1::AddPartitionsRequest {
                     topic: Some(named(&source.name)),
-                    total: partitions,
+                    total: wanted as i32,
                     ..Default::default()
                 })
                 .await?;
@@ -181,7 +189,7 @@ pub(super) async fn enable(
                 return Err(ApiError::new(
                     Reason::TopicExists,
                     format!(
-                        "`{name}{SUFFIX}` exists, but does not deliver to `{name}`. Create the delay topic under another name: `timberline topic create NAME -p {partitions} --config {TARGET}={name}`, and then repeat this call with the longest delay"
+                        "`{name}{SUFFIX}` exists, but does not deliver to `{name}`. If it did before, set {TARGET}={name} on it again, so that its records are delivered. Otherwise create the delay topic under another name: `timberline topic create NAME -p {partitions} --config {TARGET}={name}`, and then repeat this call with the longest delay"
                     ),
                 ));
             }

@@ -120,7 +120,7 @@ pub(super) fn check_topic(
     if delivery.is_paused && target.is_none() {
         return invalid(
             PAUSED,
-            format!("{PAUSED} applies only to a topic with {TARGET}"),
+            format!("{PAUSED} applies only to a topic with {TARGET}; set or reset both together"),
         );
     }
     if !delivery.is_used() {
