@@ -157,8 +157,20 @@ pub(crate) async fn warn_of_waiting_records(admin: &Admin, topics: &[String]) {
     const TIMEOUT: Duration = Duration::from_secs(4);
     let search = async {
         for topic in topics {
-            if let Ok(status) = admin.describe_delays(topic, 0).await
-                && waiting(&status) != Some(0)
+            let Ok(status) = admin.describe_delays(topic, 0).await else {
+                continue;
+            };
+            for other in status
+                .other_delay_topics
+                .iter()
+                .filter(|name| !topics.contains(name))
+            {
+                let _ = writeln!(
+                    std::io::stderr(),
+                    "warning: any records that wait in the paused {other} for {topic} stay"
+                );
+            }
+            if waiting(&status) != Some(0)
                 && let Some(source) = status.delay_topic
             {
                 let effect = if topics.contains(&source.name) {

@@ -426,6 +426,11 @@ pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
         ));
     }
     for topic in args.topics.iter().filter(|_| args.delays) {
+        if args.topics.contains(&format!("{topic}-delayed")) {
+            return Err(Failure::usage(
+                "the queue cannot read its topic's delay topic",
+            ));
+        }
         let source = admin
             .describe_delays(topic, 0)
             .await

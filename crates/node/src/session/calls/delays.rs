@@ -186,10 +186,17 @@ pub(super) async fn enable(
             Err(error) if error.reason != Some(Reason::TopicExists) => return Err(error),
             Err(_) if !has_source => {
                 let name = &topic.name;
+                let (taken, _) = look_up(session, &format!("{name}{SUFFIX}"))?;
+                let advice = match target_of(&taken.config) {
+                    Some(_) => "It has another target, so".to_owned(),
+                    None => format!(
+                        "If its records were scheduled for `{name}`, set {TARGET}={name} on it again. Otherwise"
+                    ),
+                };
                 return Err(ApiError::new(
                     Reason::TopicExists,
                     format!(
-                        "`{name}{SUFFIX}` exists, but does not deliver to `{name}`. If it did before, set {TARGET}={name} on it again, so that its records are delivered. Otherwise create the delay topic under another name: `timberline topic create NAME -p {partitions} --config {TARGET}={name}`, and then repeat this call with the longest delay"
+                        "`{name}{SUFFIX}` exists, but does not deliver to `{name}`. {advice} create the delay topic under another name: `timberline topic create NAME -p {partitions} --config {TARGET}={name}`, and then repeat this call with the longest delay"
                     ),
                 ));
             }
