@@ -1,11 +1,12 @@
 """Delayed delivery with bad input, and with other features."""
 
 import json
+import subprocess
 import time
 
 from confluent_kafka import KafkaError
 
-from tests.common.brokers import HTTP
+from tests.common.brokers import GRPC, HTTP
 from tests.common.processes import http_get, wait_for
 from tests.integrations.delays.support import (
     DAY_MS,
@@ -240,3 +241,17 @@ def test_the_health_report_names_each_topic(cluster):
         cluster.with_delays(topic)
         cluster.command("topic", "delete", topic, "--yes")
     wait_for("both warnings", lambda: cluster.run("cluster", "health").stdout.count("does not exist") >= 2, 30)
+
+
+def test_a_running_producer_notices_a_changed_target(cluster):
+    cluster.with_delays("t")
+    cluster.create_topic("other", 1, {})
+    command = [cluster.binary, "produce", "t", "--delay", "1h", "--bootstrap", cluster.addresses(GRPC)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as running:
+        running.stdin.write(b"first\n")
+        cluster.await_waiting("t", 1)
+        cluster.command("topic", "config", "t-delayed", "--set", "delivery.target=other")
+        time.sleep(6)
+        assert running.communicate(b"second\n", 60)[0] == b"1\n"
+    assert running.returncode == 1
+    assert "another target" in cluster.run("delay", "enable", "t").stderr

@@ -11,6 +11,7 @@ use timberline_workload::{FailedRecord, Outcomes, Tally};
 use tokio::runtime::Handle;
 
 use super::copies::CopyPartitioner;
+use super::delay_route::DelayRoute;
 use super::input::{Chunks, Ending, Lines, strip_bom};
 use super::records::Records;
 use super::sink::{Abort, Sink};
@@ -270,6 +271,7 @@ pub(super) struct Feeder<'a> {
     pub(super) encoder: Option<Encoder>,
     /// Whether keys and values are encoded.
     pub(super) encodes: [bool; 2],
+    pub(super) route: Option<DelayRoute>,
 }
 
 /// What the records so far reveal about the need for keys.
@@ -317,6 +319,7 @@ impl Feeder<'_> {
                 return Ok(());
             }
             number += 1;
+            self.route.iter_mut().try_for_each(DelayRoute::check)?;
             let record = self.args.delivery.apply(template.record(None, piece));
             self.feeding.send(&mut self.sink, record, number, number)?;
         }
@@ -466,6 +469,11 @@ impl Feeder<'_> {
                 number,
                 "the topic is compacted (cleanup.policy), so each record needs a key",
             ));
+        }
+        if let Some(route) = &mut self.route {
+            route
+                .check()
+                .map_err(|failure| with_resume_hint(failure, number))?;
         }
         let record = self.args.delivery.apply(record);
         let sent = self.feeding.send(&mut self.sink, record, number, done);

@@ -5,6 +5,7 @@
 
 mod copies;
 mod delay;
+mod delay_route;
 mod feed;
 mod input;
 mod records;
@@ -37,6 +38,7 @@ use crate::values::{
 };
 use crate::waiting::{WARN_AFTER, Watch, leaderless};
 use copies::CopyPartitioner;
+use delay_route::DelayRoute;
 use feed::{FeedState, Feeder, KeyUse};
 use sink::{Sink, Transactions};
 
@@ -184,8 +186,10 @@ pub(crate) async fn run(mut args: ProduceArgs) -> Result<(), Failure> {
         encoder = Some(Encoder::fetch(api, &args.encoding, &args.topic).await?);
     }
     let (topic, format) = (args.topic.clone(), args.output);
+    let mut route = None;
     if args.delivery.time_ms().is_some() {
-        args.topic = client.admin().find_delay_topic(&topic).await?.name;
+        let found = route.insert(DelayRoute::find(client.admin(), &topic).await?);
+        args.topic.clone_from(&found.delay_topic);
     }
     let options = ProducerOptions::default()
         .codec(args.compression)
@@ -214,6 +218,7 @@ pub(crate) async fn run(mut args: ProduceArgs) -> Result<(), Failure> {
                 keys: KeyUse::NoneYet,
                 encoder,
                 encodes,
+                route,
             };
             feeder.run(source)
         })

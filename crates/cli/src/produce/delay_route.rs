@@ -1,0 +1,47 @@
+//! Stops a long-running producer whose delay topic no longer leads to its topic.
+
+use std::time::{Duration, Instant};
+
+use timberline_client::Admin;
+use tokio::runtime::Handle;
+
+use crate::failure::Failure;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(super) struct DelayRoute {
+    admin: Admin,
+    topic: String,
+    pub(super) delay_topic: String,
+    checked_at: Instant,
+}
+
+impl DelayRoute {
+    pub(super) async fn find(admin: Admin, topic: &str) -> Result<DelayRoute, Failure> {
+        let delay_topic = admin.find_delay_topic(topic).await?.name;
+        Ok(DelayRoute {
+            admin,
+            topic: topic.to_owned(),
+            delay_topic,
+            checked_at: Instant::now(),
+        })
+    }
+
+    /// Blocking.
+    pub(super) fn check(&mut self) -> Result<(), Failure> {
+        if self.checked_at.elapsed() < CHECK_INTERVAL {
+            return Ok(());
+        }
+        let found = Handle::current().block_on(self.admin.find_delay_topic(&self.topic));
+        self.checked_at = Instant::now();
+        match found {
+            Ok(found) if found.name != self.delay_topic => Err(Failure::failed(format!(
+                "the delay topic of {} is now {}",
+                self.topic, found.name
+            ))),
+            // The producer's own timeout decides how long an outage may last.
+            Err(error) if error.reason().is_some() && !error.is_retriable() => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+}
