@@ -255,3 +255,9 @@ def test_a_running_producer_notices_a_changed_target(cluster):
         assert running.communicate(b"second\n", 60)[0] == b"1\n"
     assert running.returncode == 1
     assert "another target" in cluster.run("delay", "enable", "t").stderr
+
+
+def test_a_line_that_a_missing_target_rejects_is_to_be_sent_again(cluster):
+    cluster.with_delays("t")
+    cluster.command("topic", "delete", "t", "--yes")
+    assert "--from-line 1`" in cluster.run("produce", "t-delayed", "--delay", "1s", stdin="valid\n").stderr

@@ -8,6 +8,7 @@ use tokio::runtime::Handle;
 use crate::failure::Failure;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct DelayRoute {
     admin: Admin,
@@ -32,15 +33,20 @@ impl DelayRoute {
         if self.checked_at.elapsed() < CHECK_INTERVAL {
             return Ok(());
         }
-        let found = Handle::current().block_on(self.admin.find_delay_topic(&self.topic));
+        let search = async {
+            tokio::time::timeout(CHECK_TIMEOUT, self.admin.find_delay_topic(&self.topic)).await
+        };
+        let found = Handle::current().block_on(search);
         self.checked_at = Instant::now();
         match found {
-            Ok(found) if found.name != self.delay_topic => Err(Failure::failed(format!(
+            Ok(Ok(found)) if found.name != self.delay_topic => Err(Failure::failed(format!(
                 "the delay topic of {} is now {}",
                 self.topic, found.name
             ))),
             // The producer's own timeout decides how long an outage may last.
-            Err(error) if error.reason().is_some() && !error.is_retriable() => Err(error.into()),
+            Ok(Err(error)) if error.reason().is_some() && !error.is_retriable() => {
+                Err(error.into())
+            }
             _ => Ok(()),
         }
     }

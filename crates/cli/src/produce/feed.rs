@@ -233,10 +233,14 @@ fn failures_end(failures: &[FailedRecord]) -> Option<u64> {
 
 /// Whether the record itself is invalid, so that a retry would also be rejected.
 fn is_record_error(error: &Error) -> bool {
-    matches!(
-        error.reason(),
-        Some(Reason::RecordTooLarge | Reason::MessageTooLarge | Reason::InvalidArgument)
-    )
+    // A delay topic that is full, or lacks its target, rejects valid records.
+    let concerns_topic =
+        matches!(error, Error::Api(error) if error.field.as_deref() == Some("topic"));
+    !concerns_topic
+        && matches!(
+            error.reason(),
+            Some(Reason::RecordTooLarge | Reason::MessageTooLarge | Reason::InvalidArgument)
+        )
 }
 
 /// Fields shared by all records of this run.

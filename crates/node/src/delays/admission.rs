@@ -41,7 +41,7 @@ impl Delays {
                 Err(Delays::rejection(format!(
                     "{}/{} has reached its limit of {WAITING_MAX} waiting records; wait for deliveries, or add partitions to the target",
                     scheduler.replica.topic.name, partition.number
-                )))
+)).with_field("topic"))
             }
             _ => Ok(()),
         }

@@ -154,16 +154,8 @@ pub(super) async fn enable(
             ),
         ]);
         // Records are checked against the target's limit, which may be raised later.
-        config.insert(
-            "max.message.bytes".to_owned(),
-            session
-                .node
-                .metadata
-                .bounds
-                .defaults
-                .message_bytes_max
-                .to_string(),
-        );
+        let bytes_max = session.node.metadata.bounds.defaults.message_bytes_max;
+        config.insert("max.message.bytes".to_owned(), bytes_max.to_string());
         let (name, replication_factor) = (
             format!("{}{SUFFIX}", topic.name),
             topic.min_replica_count() as i32,
@@ -196,7 +188,7 @@ pub(super) async fn enable(
                 return Err(ApiError::new(
                     Reason::TopicExists,
                     format!(
-                        "`{name}{SUFFIX}` exists, but does not deliver to `{name}`. {advice} create the delay topic under another name: `timberline topic create NAME -p {partitions} --config {TARGET}={name}`, and then repeat this call with the longest delay"
+                        "`{name}{SUFFIX}` exists, but does not deliver to `{name}`. {advice} create the delay topic under another name: `timberline topic create NAME -p {partitions} -r {replication_factor} --config max.message.bytes={bytes_max} --config {TARGET}={name}`, and then repeat this call with the longest delay"
                     ),
                 ));
             }
@@ -348,7 +340,7 @@ impl Session {
         self.allow(Operation::Write, Resource::Topic(name))?;
         let partitions = topic.partition_count();
         delivery_target(&self.node.metadata.table(), name, partitions)
-            .map_err(|error| Delays::rejection(error.message))?;
+            .map_err(|error| Delays::rejection(error.message).with_field("topic"))?;
         self.node.directory.resolve(Some(&named(name))).map(Some)
     }
 }
