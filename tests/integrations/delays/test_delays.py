@@ -261,3 +261,9 @@ def test_a_line_that_a_missing_target_rejects_is_to_be_sent_again(cluster):
     cluster.with_delays("t")
     cluster.command("topic", "delete", "t", "--yes")
     assert "--from-line 1`" in cluster.run("produce", "t-delayed", "--delay", "1s", stdin="valid\n").stderr
+
+
+def test_a_rejection_names_all_lines_that_are_not_stored(cluster):
+    cluster.with_delays("t", 1, {"max.message.bytes": 1000})
+    error = cluster.run("produce", "t", "--delay", "1s", "-K", ":", stdin=f"k:{'x' * 2000}\nkeyless\nk:v\n").stderr
+    assert "from line 2 on was not sent" in error or "--from-line 2" in error

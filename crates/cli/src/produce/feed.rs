@@ -40,11 +40,11 @@ pub(super) struct FeedState {
 }
 
 impl FeedState {
-    pub(super) fn new(sink: &Sink) -> FeedState {
+    pub(super) fn new(sink: &Sink, from_line: u64) -> FeedState {
         FeedState {
             tally: sink.tally(),
             sent: AtomicU64::new(0),
-            done: AtomicU64::new(0),
+            done: AtomicU64::new(from_line - 1),
             stopped: AtomicBool::new(false),
             more: AtomicBool::new(false),
             abort: sink.abort(),
@@ -203,14 +203,14 @@ impl FeedState {
             )));
         }
         Some(match (is_certain, outcomes.failures.as_slice()) {
-            (true, _) if !self.more.load(Ordering::SeqCst) => failure,
+            (true, [_]) if !self.more.load(Ordering::SeqCst) => failure,
             (true, [_]) => failure.also(&format!(
                 "All other lines before {next} are stored: resume with `--from-line {next}`."
             )),
             (true, failures) => {
                 let lines: Vec<String> = failures.iter().map(|failed| failed.tag.to_string()).collect();
                 failure.also(&format!(
-                    "All lines before {next} except {} are stored: resume with `--from-line {next}`.",
+                    "All lines before {next} except {} are stored: resume with `--from-line {next}`. Send the excepted lines separately.",
                     lines.join(", ")
                 ))
             }

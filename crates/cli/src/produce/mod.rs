@@ -84,7 +84,8 @@ pub(crate) struct ProduceArgs {
     #[arg(short, long, value_name = "SEP", value_parser = parse_separator)]
     delimiter: Option<Separator>,
 
-    /// Begin at this line of standard input, counted from 1.
+    /// Begin at this line of standard input, counted from 1. If several JSON records share it, all
+    /// are sent, including any that an earlier run has stored.
     #[arg(long, value_name = "LINE", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..), hide_default_value = true, conflicts_with = "file")]
     from_line: u64,
 
@@ -202,7 +203,7 @@ pub(crate) async fn run(mut args: ProduceArgs) -> Result<(), Failure> {
     let begun = Instant::now();
 
     let watch = watch(&client, &args, producer.clone(), tally);
-    let feeding = Arc::new(FeedState::new(&sink));
+    let feeding = Arc::new(FeedState::new(&sink, args.from_line));
     let mut signals = Signals::listen()?;
     let is_line_input = args.file.is_none();
     let in_transactions = args.transactional_id.is_some();
@@ -247,6 +248,14 @@ pub(crate) async fn run(mut args: ProduceArgs) -> Result<(), Failure> {
         false => feeding.rejected(&outcomes, is_line_input),
     };
     match (stopped, rejected) {
+        (Some(failure), Some(rejected))
+            if is_line_input && !in_transactions && !feeding.is_stopped() =>
+        {
+            let (next, cause) = (feeding.next_line(), failure.cause());
+            Err(rejected.also(&format!(
+                "The input from line {next} on was not sent: {cause}."
+            )))
+        }
         (_, Some(rejected)) => Err(rejected),
         (Some(failure), None) if in_transactions => {
             Err(feeding.aborted(failure, &outcomes, is_line_input))
