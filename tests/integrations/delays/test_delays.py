@@ -267,3 +267,9 @@ def test_a_rejection_names_all_lines_that_are_not_stored(cluster):
     cluster.with_delays("t", 1, {"max.message.bytes": 1000})
     error = cluster.run("produce", "t", "--delay", "1s", "-K", ":", stdin=f"k:{'x' * 2000}\nkeyless\nk:v\n").stderr
     assert "from line 2 on was not sent" in error or "--from-line 2" in error
+
+
+def test_an_oversized_line_is_rejected_alone(cluster):
+    cluster.with_delays("t", 1, {"max.message.bytes": 2000})
+    assert "line 2:" in cluster.run("produce", "t", "--delay", "1s", "--linger", "1s", stdin=f"valid\n{'x' * 3000}\n").stderr
+    cluster.await_values("t", "valid")

@@ -9,6 +9,8 @@ use crate::failure::Failure;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The smallest batch size that a producer accepts.
+const BATCH_BYTES_MIN: usize = 1 << 10;
 
 pub(super) struct DelayRoute {
     admin: Admin,
@@ -26,6 +28,13 @@ impl DelayRoute {
             delay_topic,
             checked_at: Instant::now(),
         })
+    }
+
+    /// A batch size with which a record that exceeds the target's limit is rejected alone.
+    pub(super) async fn batch_bytes_max(&self) -> Option<usize> {
+        let entries = self.admin.describe_config(&self.topic).await.ok()?;
+        let limit = entries.iter().find(|at| at.key == "max.message.bytes")?;
+        Some(BATCH_BYTES_MIN.max(limit.value.parse().ok()?))
     }
 
     /// Blocking.

@@ -191,6 +191,9 @@ pub(crate) async fn run(mut args: ProduceArgs) -> Result<(), Failure> {
     if args.delivery.time_ms().is_some() {
         let found = route.insert(DelayRoute::find(client.admin(), &topic).await?);
         args.topic.clone_from(&found.delay_topic);
+        args.batch = args
+            .batch
+            .min(found.batch_bytes_max().await.unwrap_or(usize::MAX));
     }
     let options = ProducerOptions::default()
         .codec(args.compression)
