@@ -481,7 +481,7 @@ fn value_of<'a>(source: &'a [Setting], key: &str) -> Option<&'a str> {
 /// Warns of settings that are copied, but have another effect on a copy.
 pub(crate) fn caveats(source: &[Setting]) -> Vec<String> {
     let delay = value_of(source, "delivery.delay.ms").filter(|ms| *ms != "0");
-    let delay = delay.map(|ms| format!("delivery.delay.ms={ms}: a record is copied only after this delay, and a delay of the copy starts anew"));
+    let delay = delay.map(|ms| format!("delivery.delay.ms={ms}: a record is copied only after this delay, and its delay starts again in the copy"));
     size_limit_note(source).into_iter().chain(delay).collect()
 }
 

@@ -124,8 +124,10 @@ impl Mirror {
                 Err(Error::Rejected { .. }) => continue,
                 now => now?,
             };
+            let becomes_delay_topic =
+                settings::is_delay_topic(&now) && !settings::is_delay_topic(known);
             let keys = (Arc::clone(name), 0)..=(Arc::clone(name), i32::MAX);
-            if settings::is_delay_topic(&now) && !settings::is_delay_topic(known) {
+            if becomes_delay_topic {
                 let is_renumbered = self
                     .partitions
                     .range(keys.clone())
@@ -139,7 +141,7 @@ impl Mirror {
                 }
             }
             let mut notes = settings::change(&admin, name, known, &now).await?;
-            if settings::is_delay_topic(&now) && !settings::is_delay_topic(known) {
+            if becomes_delay_topic {
                 let ranges =
                     HashMap::<_, _>::from_iter(self.source.ranges(name, &view.topics[name]).await);
                 for copy in admin.describe_topic(name).await?.partitions {

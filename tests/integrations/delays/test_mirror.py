@@ -101,7 +101,7 @@ def test_a_mirror_reports_delays_that_it_cannot_preserve(start):
         result = target.run(*mirror, mode, "--topic", "t")
         assert "later has the scheduled records of t" in result.stdout + result.stderr
     plan = target.run(*mirror, "--dry-run", "--topic", "fixed").stdout
-    assert "starts anew" in plan
+    assert "starts again" in plan
     assert "not selected" not in plan
 
 
