@@ -122,6 +122,8 @@ pub(crate) struct LogState {
     pub(crate) dead: Vec<Arc<Segment>>,
     /// The index of an entry that supersedes all earlier ones; see [`RaftLog::discard_before`].
     superseded_before: u64,
+    /// Whether the last checkpoint kept obsolete segments; see [`RaftLog::resume_deletion`].
+    is_deletion_deferred: bool,
     /// Snapshots that are being sent.
     pub(crate) pins: Pins,
     /// The reference time for producer expiry, from the last age check.
@@ -251,6 +253,7 @@ impl RaftLog {
                 dead: parts.dead,
                 superseded_before: 0,
 
+                is_deletion_deferred: false,
                 pins: Pins::default(),
                 ages: Ages::at(i64::MAX),
                 active_since_ms: since,

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::{LogState, RaftLog};
 use crate::error::{Error, Result};
+use crate::files::Shared;
 use crate::files::segment::Segment;
 use crate::format::membership::Membership;
 use crate::format::position::LogPosition;
@@ -43,6 +44,17 @@ pub(crate) struct SegmentPin {
     pub(crate) released: AtomicBool,
     /// The sorted IDs of segments to retain even if compaction replaces them.
     files: Vec<FileId>,
+    /// Set once a checkpoint has kept an obsolete segment for this pin.
+    defers_deletion: AtomicBool,
+    shared: Arc<Shared>,
+}
+
+impl Drop for SegmentPin {
+    fn drop(&mut self) {
+        if *self.defers_deletion.get_mut() {
+            self.shared.want_checkpoint();
+        }
+    }
 }
 
 /// The pins on a log's segments. Each extends to the last segment, so only its start matters.
@@ -52,7 +64,11 @@ pub(crate) struct Pins {
 }
 
 impl Pins {
-    pub(crate) fn add(&mut self, held: &[Arc<Segment>]) -> Option<Arc<SegmentPin>> {
+    pub(crate) fn add(
+        &mut self,
+        shared: &Arc<Shared>,
+        held: &[Arc<Segment>],
+    ) -> Option<Arc<SegmentPin>> {
         let first_index = held.first()?.first.index;
         self.pins.retain(|(_, pin)| pin.strong_count() > 0);
         if self.pins.len() >= SNAPSHOTS_MAX {
@@ -63,23 +79,29 @@ impl Pins {
         let pin = Arc::new(SegmentPin {
             released: AtomicBool::new(false),
             files,
+            defers_deletion: AtomicBool::new(false),
+            shared: Arc::clone(shared),
         });
         self.pins.push((first_index, Arc::downgrade(&pin)));
         Some(pin)
     }
 
-    /// Whether a snapshot pins the segments starting at `first_index`.
-    pub(super) fn covers(&self, first_index: u64) -> bool {
-        let mut alive = self.pins.iter().filter(|(_, h)| h.strong_count() > 0);
-        alive.any(|(from, _)| *from <= first_index)
+    /// Whether a snapshot pins the obsolete segment that starts at `first_index`.
+    pub(super) fn keep_obsolete(&self, first_index: u64) -> bool {
+        self.defer_deletion(|from, _| from <= first_index)
     }
 
-    /// Whether a live snapshot includes this segment.
-    pub(super) fn has(&self, file: FileId) -> bool {
-        let mut alive = self.pins.iter().filter_map(|(_, pin)| pin.upgrade());
-        alive.any(|pin| {
-            !pin.released.load(Ordering::Acquire) && pin.files.binary_search(&file).is_ok()
-        })
+    /// Whether a snapshot includes this replaced segment.
+    pub(super) fn keep_replaced(&self, file: FileId) -> bool {
+        self.defer_deletion(|_, pin| pin.files.binary_search(&file).is_ok())
+    }
+
+    /// Whether any pin matches. The first one will request a checkpoint when it is dropped.
+    fn defer_deletion(&self, matches: impl Fn(u64, &SegmentPin) -> bool) -> bool {
+        let mut pins = self.pins.iter();
+        pins.find_map(|(from, pin)| pin.upgrade().filter(|pin| matches(*from, pin)))
+            .inspect(|pin| pin.defers_deletion.store(true, Ordering::Release))
+            .is_some()
     }
 
     /// Releases all pins.

@@ -87,8 +87,9 @@ impl RaftLog {
             return Vec::new();
         }
         let start = self.evictable_below();
-        let is_held =
-            |f: &Arc<Segment>| state.pins.has(f.id) && !self.shared.has_bug(Bug::DeleteReplaced);
+        let is_held = |f: &Arc<Segment>| {
+            state.pins.keep_replaced(f.id) && !self.shared.has_bug(Bug::DeleteReplaced)
+        };
         let (replaced, mut deletable): (Vec<_>, Vec<_>) = std::mem::take(&mut state.dead)
             .into_iter()
             .partition(is_held);
@@ -103,17 +104,20 @@ impl RaftLog {
         // Keep all segments of an untrimmed log, because entries without records also have
         // offset 0.
         let any = start > 0 || self.shared.has_bug(Bug::DropUntrimmed);
+        let is_obsolete = |pair: &[Arc<Segment>]| {
+            let next = &pair[1].first;
+            any && next.next_offset <= start || next.index < state.superseded_before
+        };
         let below = files[..droppable.min(files.len())]
             .windows(2)
             .take_while(|pair| {
-                let next = &pair[1].first;
-                let trimmed = any && next.next_offset <= start;
-                (trimmed || next.index < state.superseded_before)
-                    && next.index < state.committed.index
+                is_obsolete(pair)
+                    && pair[1].first.index < state.committed.index
                     && !state.seals.sealing.contains(&pair[0].id)
             })
             .count();
-        let held = |f: &Arc<Segment>| state.pins.covers(f.first.index);
+        state.is_deletion_deferred = files.windows(2).nth(below).is_some_and(is_obsolete);
+        let held = |f: &Arc<Segment>| state.pins.keep_obsolete(f.first.index);
         let mut drop_count = files[..below].iter().take_while(|f| !held(f)).count();
         let retained_bytes: u64 = files[drop_count..below]
             .iter()
@@ -132,6 +136,14 @@ impl RaftLog {
         let dropped: u64 = deletable.iter().map(|f| f.end()).sum();
         self.segments.shrink(dropped);
         deletable
+    }
+
+    /// Requests a checkpoint if the last one had to wait for a seal, a commit or an installation to
+    /// delete a segment. An idle store would otherwise keep that segment indefinitely.
+    pub(super) fn resume_deletion(&self, state: &mut LogState) {
+        if std::mem::take(&mut state.is_deletion_deferred) {
+            self.shared.want_checkpoint();
+        }
     }
 
     /// Takes the log out of service; returns its files.

@@ -18,6 +18,7 @@ impl RaftLog {
             if entry.position.file != state.committed.file {
                 // All entries of the previous segment are now committed.
                 self.seal_due(state);
+                self.resume_deletion(state);
             }
             let Some(entry) = state.entries.pop_front() else {
                 break;

@@ -214,7 +214,8 @@ impl PendingSeal {
             state.seals.sealing.retain(|id| *id != self.file.segment.id);
             let (start, files) = (log.evictable_below(), files.read());
             self.record_boundary(state, &files);
-            // The segment could not be deleted while it was being sealed.
+            log.resume_deletion(state);
+            // A segment can already be obsolete when it is closed.
             let next = files
                 .windows(2)
                 .find(|pair| pair[0].id == self.file.segment.id);

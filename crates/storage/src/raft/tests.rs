@@ -1,6 +1,7 @@
 //! Log tests on an in-memory disk, with manually driven group commits.
 
 mod cache;
+mod deletion;
 mod raft;
 mod rename;
 mod repair;

@@ -348,9 +348,14 @@ impl RaftLog {
     ) -> Option<CommitContribution> {
         let mut state = self.state.lock();
         let hard = (!state.removed).then_some(state.hard);
-        state
+        let is_installing = state.unsynced.install.is_some();
+        let contribution = state
             .unsynced
-            .add_to_group_commit(self, builder, budget, hard)
+            .add_to_group_commit(self, builder, budget, hard)?;
+        if is_installing {
+            self.resume_deletion(&mut state);
+        }
+        Some(contribution)
     }
 
     pub(crate) fn group_commit_synced(

@@ -45,15 +45,6 @@ struct Pinned {
     pin: Arc<SegmentPin>,
 }
 
-impl Drop for Snapshot {
-    fn drop(&mut self) {
-        self.pin.released.store(true, Ordering::Release);
-        if self.files.iter().any(|file| file.is_replaced()) {
-            self.log.shared.want_checkpoint();
-        }
-    }
-}
-
 impl Snapshot {
     /// Returns the local segments up to the boundary at `index`, or `None` if there is no
     /// such boundary or they are damaged. Blocking, because it reads footers.
@@ -273,7 +264,7 @@ fn pin(log: &RaftLog, index: u64, uses_footer: bool) -> Result<Option<Pinned>> {
     if chosen.iter().any(|f| !f.damage().is_empty()) {
         return Ok(None);
     }
-    let Some(hold) = state.pins.add(&chosen) else {
+    let Some(hold) = state.pins.add(&log.shared, &chosen) else {
         return Err(Error::Refused("too many snapshots are held".into()));
     };
     Ok(Some(Pinned {

@@ -14,14 +14,14 @@ fn small() -> LogConfig {
     }
 }
 
-fn created(disk: &FaultDisk) -> (Store, Arc<RaftLog>) {
+pub(super) fn created(disk: &FaultDisk) -> (Store, Arc<RaftLog>) {
     let store = open(disk).store;
     let log = store.create_replica(spec(1), small()).unwrap();
     run_pending_work(&store);
     (store, log)
 }
 
-fn seal_all(store: &Store) {
+pub(super) fn seal_all(store: &Store) {
     run_pending_work(store);
     while let Some(seal) = store.begin_seal() {
         store.run_seal(seal).unwrap();
@@ -33,7 +33,7 @@ fn term(log: &Arc<RaftLog>, term: u64) {
     log.set_hard_state(HardState { term, vote, commit });
 }
 
-fn produce(log: &Arc<RaftLog>, term: u64, sequences: std::ops::Range<i32>) {
+pub(super) fn produce(log: &Arc<RaftLog>, term: u64, sequences: std::ops::Range<i32>) {
     for base_sequence in sequences {
         let stamp = ProducerStamp {
             id: 7,
@@ -49,7 +49,7 @@ fn produce(log: &Arc<RaftLog>, term: u64, sequences: std::ops::Range<i32>) {
 
 /// A leader with several segments, two terms and a change of members in the middle; everything is
 /// committed.
-fn leader(disk: &FaultDisk) -> (Store, Arc<RaftLog>) {
+pub(super) fn leader(disk: &FaultDisk) -> (Store, Arc<RaftLog>) {
     let (store, log) = created(disk);
     term(&log, 2);
     let config = |term, payload: &'static str| {
@@ -71,13 +71,13 @@ fn leader(disk: &FaultDisk) -> (Store, Arc<RaftLog>) {
     (store, log)
 }
 
-fn newest(log: &Arc<RaftLog>) -> Snapshot {
+pub(super) fn newest(log: &Arc<RaftLog>) -> Snapshot {
     let boundary = log.boundary().unwrap();
     Snapshot::take(log, boundary.index).unwrap().unwrap()
 }
 
 /// Transfers the missing data in chunks, in reverse order.
-fn transfer(from: &Snapshot, to: &mut Install) {
+pub(super) fn transfer(from: &Snapshot, to: &mut Install) {
     for missing in to.missing().into_iter().rev() {
         for range in missing.ranges {
             let mut pieces: Vec<u64> = range.clone().step_by(3_000).collect();
