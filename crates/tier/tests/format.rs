@@ -289,3 +289,29 @@ fn an_origin_with_a_partition_count_is_read() {
     assert_eq!((origin.below_term, origin.partitions), (5, Some(3)));
     assert_eq!(origin.encode_to_vec(), stored);
 }
+
+#[tokio::test]
+async fn objects_with_withheld_records_do_not_expire() {
+    let (dir, (store, log)) = (tempfile::tempdir().unwrap(), write_log());
+    let (_, bucket) = open(dir.path());
+    perform(&bucket, &log, Step::Upload).await;
+    evict_all(&store, &log, &bucket, log.tier()).await;
+    log.set_config(LogConfig {
+        is_delayed: true,
+        ..LogConfig::default()
+    });
+    let policy = Policy {
+        retention_ms: Some(1),
+        ..Policy::default()
+    };
+    let mut leader = Leader::new(Remote::new(&bucket, &log), log.last_term());
+    for (released, log_start) in [(0, 0), (5, 3), (RECORDS, RECORDS)] {
+        log.set_removable_below(released);
+        let ages = Ages::at(1_000_000);
+        let update = leader.prepare(Step::Expire, &policy, &ages).await.unwrap();
+        assert_eq!(
+            update.map_or(0, |update| update.pointer.log_start),
+            log_start
+        );
+    }
+}

@@ -384,3 +384,32 @@ fn segments_without_records_do_not_count_towards_the_size() {
     assert!(log.segments().count() > 10);
     assert_eq!(log.retention_target(&Ages::at(1)), None);
 }
+
+#[test]
+fn retention_and_compaction_stop_at_withheld_records() {
+    let store = open(&FaultDisk::new(1)).store;
+    let config = LogConfig {
+        is_delayed: true,
+        ..retention_config(HOUR)
+    };
+    let log = store.create_replica(spec(1), config).unwrap();
+    for _ in 0..3 {
+        log.append_batch(1, &batch(&["v"], DAY, None), DAY).unwrap();
+        log.roll().unwrap();
+    }
+    commit_all(&store, &log);
+    seal_all(&store);
+    let policy = crate::CompactionPolicy {
+        dirty_ratio_min: 0.0,
+        lag_ms_min: 0,
+        lag_ms_max: None,
+        tombstone_ms: 0,
+    };
+    let ages = Ages::at(2 * DAY);
+    for (released, end) in [(0, None), (1, Some(1)), (3, Some(3))] {
+        log.set_removable_below(released);
+        let decision = crate::plan_compaction(&log, &policy, ages.now_ms, &ages, &[]);
+        assert_eq!(decision.map(|decision| decision.goal.compact_below), end);
+        assert_eq!(log.retention_target(&ages), end);
+    }
+}
