@@ -8,7 +8,7 @@ use futures::StreamExt;
 use timberline_client::{Admin, Error as ClientError, OffsetCommit, Reason, TopicSelection};
 
 use crate::Error;
-use crate::commit::commit;
+use crate::commit::commit_each;
 use crate::labels::group_label;
 use crate::partition::{Partition, RECOMMIT_INTERVAL};
 use crate::positions::Positions;
@@ -32,8 +32,6 @@ pub(crate) struct Groups {
     stored: BTreeMap<(String, Arc<str>, i32), Stored>,
     queues: BTreeMap<String, CopiedQueue>,
     reported: BTreeSet<String>,
-    /// Groups that cannot be copied.
-    uncopyable: BTreeSet<String>,
 }
 
 struct Stored {
@@ -47,9 +45,9 @@ struct Stored {
 pub(crate) struct GroupSyncResult {
     /// The number of groups that consume mirrored topics.
     pub(crate) count: usize,
-    /// Permanent problems, each reported once.
+    /// Notices, each reported once.
     pub(crate) notes: Vec<String>,
-    /// Problems that may be transient.
+    /// What keeps the copy incomplete. The next pass tries again.
     pub(crate) problems: BTreeSet<String>,
 }
 
@@ -64,10 +62,9 @@ impl Groups {
     ) -> Result<GroupSyncResult, Error> {
         let mut result = GroupSyncResult::default();
         let mut commits: Vec<(String, Vec<OffsetCommit>)> = Vec::new();
-        let (mut all, incomplete) = source.groups().await?;
+        let (all, incomplete) = source.groups().await?;
         result.problems.extend(incomplete);
         self.evict_deleted(&all);
-        all.retain(|group| !self.uncopyable.contains(&group.name));
         for Group {
             name,
             is_share_group: is_shared,
@@ -118,39 +115,46 @@ impl Groups {
             }
         }
         let stored = commits.into_iter().map(|(group, moved)| async move {
-            let rejected = commit(admin, &group, &moved).await;
-            (group, moved, rejected)
+            let outcomes = commit_each(admin, &group, &moved).await;
+            (group, moved, outcomes)
         });
         let mut stored = futures::stream::iter(stored).buffer_unordered(CONCURRENT_COMMITS);
-        while let Some((group, moved, rejected)) = stored.next().await {
+        while let Some((group, moved, outcomes)) = stored.next().await {
             let name = group_label(&group);
-            let notes = match rejected {
-                Ok(rejected) => rejected
-                    .iter()
-                    .map(|committed| rejected_commit_note(&name, committed))
-                    .collect(),
+            let outcomes = match outcomes {
+                Ok(outcomes) => outcomes,
                 // The group has already migrated.
-                Err(error) if error.reason() == Some(Reason::GroupNotEmpty) => Vec::new(),
+                Err(error) if error.reason() == Some(Reason::GroupNotEmpty) => {
+                    vec![None; moved.len()]
+                }
                 Err(error) if error.is_retriable() => {
                     let problem = format!("{name}: could not commit its offsets: {error}");
                     result.problems.insert(problem);
                     continue;
                 }
                 Err(ClientError::Api(error)) => {
-                    if error.reason == Some(Reason::InvalidArgument) {
-                        result.count -= 1;
-                        self.uncopyable.insert(group.clone());
-                    }
-                    vec![format!("{name} is not copied: {}", error.message)]
+                    result.count -= 1;
+                    let problem = format!("{name} is not copied: {}", error.message);
+                    result.problems.insert(problem);
+                    continue;
                 }
                 Err(error) => return Err(error.into()),
             };
-            let new = notes
-                .into_iter()
-                .filter(|note| !self.reported.contains(note));
-            result.notes.extend(new);
-            self.reported.extend(result.notes.iter().cloned());
-            for committed in moved {
+            for (committed, rejection) in moved.into_iter().zip(outcomes) {
+                if let Some(error) = rejection {
+                    if error.reason != Some(Reason::CommitBehind) {
+                        let problem = format!("{name}: an offset is not copied: {}", error.message);
+                        result.problems.insert(problem);
+                        continue;
+                    }
+                    let note = format!(
+                        "{name} is further ahead in the target cluster and is left unchanged: {}",
+                        error.message
+                    );
+                    if self.reported.insert(note.clone()) {
+                        result.notes.push(note);
+                    }
+                }
                 let key = (group.clone(), committed.topic, committed.partition);
                 let stored = Stored {
                     offset: committed.offset,
@@ -198,8 +202,6 @@ impl Groups {
             .retain(|(group, ..), _| source_groups.contains(&**group));
         self.queues
             .retain(|group, _| source_groups.contains(&**group));
-        self.uncopyable
-            .retain(|group| source_groups.contains(&**group));
         if self.reported.len() > REPORTED_MAX {
             self.reported.clear();
         }
@@ -254,17 +256,4 @@ pub(crate) fn is_checkpoint_group(group: &str, offsets: &[Committed]) -> bool {
     group.starts_with(CHECKPOINT_GROUP_PREFIX)
         && !offsets.is_empty()
         && offsets.iter().all(is_checkpoint)
-}
-
-/// Builds the user notice for a rejected offset commit.
-fn rejected_commit_note(name: &str, error: &timberline_client::ApiError) -> String {
-    match error.reason {
-        Some(Reason::CommitBehind) => {
-            format!(
-                "{name} is further ahead in the target cluster and is left unchanged: {}",
-                error.message
-            )
-        }
-        _ => format!("{name}: an offset is not copied: {}", error.message),
-    }
 }

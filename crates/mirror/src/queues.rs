@@ -56,7 +56,7 @@ pub(crate) async fn migration_note(
 }
 
 impl CopiedQueue {
-    /// Copies one group, and returns whether it reads a mirrored topic. Settings and offsets that
+    /// Copies one group, and returns whether it reads a mirrored topic. Settings that
     /// the target rejects are added to `notes`.
     pub(crate) async fn sync(
         &mut self,
@@ -121,7 +121,7 @@ impl CopiedQueue {
         targets: Vec<ResetTarget>,
         notes: &mut Vec<String>,
     ) -> Result<(), Error> {
-        let mut overtaken = Vec::new();
+        let (mut overtaken, mut rejection) = (Vec::new(), None);
         if self.targets.is_empty() && targets.iter().any(|target| target.to == ResetTo::Earliest) {
             notes.push(format!(
                 "{}: partitions without a start offset in the source start at their beginning",
@@ -141,18 +141,14 @@ impl CopiedQueue {
                         ..target.clone()
                     })
                 }
-                Err(error) if error.reason.is_some_and(Reason::is_retriable) => {
-                    return Err(ClientError::from(error).into());
-                }
-                Err(error) => notes.push(format!(
-                    "{}: an offset is not copied: {}",
-                    group_label(group),
-                    error.message
-                )),
+                Err(error) => rejection = Some(error),
             }
         }
         if !overtaken.is_empty() {
             admin.reset_queue(group, &overtaken, false).await?;
+        }
+        if let Some(error) = rejection {
+            return Err(ClientError::from(error).into());
         }
         self.targets = targets;
         Ok(())

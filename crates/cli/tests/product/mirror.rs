@@ -409,3 +409,32 @@ fn a_new_policy_reaches_the_target_together_with_its_limits() {
     finish(mirror);
     assert!(line.contains("retention.ms"), "{line}");
 }
+
+#[test]
+fn a_rejected_group_fails_the_mirror() {
+    let ((source_broker, address), target) = (source(), Broker::start());
+    source_broker.run(&["topic", "create", "t"]).ok();
+    produce(&source_broker, "t", 0..10);
+    source_broker
+        .run(&["consume", "t", "--group", "taken", "-n", "10"])
+        .ok();
+    target
+        .run(&[
+            "queue",
+            "create",
+            "taken",
+            "--topic",
+            "jobs",
+            "--dead-letters",
+            "dead",
+        ])
+        .ok();
+    let mirror = ["mirror", "--from", &address, "--until-end"];
+    target.run(&mirror).fails(1, &["taken", "is not copied"]);
+    assert_eq!(length(&target, "t"), 10);
+    target.run(&["queue", "delete", "taken", "--yes"]).ok();
+    target.run(&mirror).ok();
+    target
+        .run(&["mirror", "--from", &address, "--verify"])
+        .fails(0, &["verifying: "]);
+}
