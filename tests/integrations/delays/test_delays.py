@@ -266,10 +266,23 @@ def test_a_line_that_a_missing_target_rejects_is_to_be_sent_again(cluster):
 def test_a_rejection_names_all_lines_that_are_not_stored(cluster):
     cluster.with_delays("t", 1, {"max.message.bytes": 1000})
     error = cluster.run("produce", "t", "--delay", "1s", "-K", ":", stdin=f"k:{'x' * 2000}\nkeyless\nk:v\n").stderr
-    assert "from line 2 on was not sent" in error or "--from-line 2" in error
+    assert "no later ones: resume with `--from-line 1`" in error
 
 
 def test_an_oversized_line_is_rejected_alone(cluster):
     cluster.with_delays("t", 1, {"max.message.bytes": 2000})
     assert "line 2:" in cluster.run("produce", "t", "--delay", "1s", "--linger", "1s", stdin=f"valid\n{'x' * 3000}\n").stderr
+    cluster.await_values("t", "valid")
+
+
+def test_a_line_whose_delay_is_too_long_is_not_skipped(cluster):
+    cluster.create_topic("t", 1, {})
+    cluster.command("delay", "enable", "t", "--max-delay", "1m")
+    assert "--from-line 1`" in cluster.run("produce", "t", "--delay", "1h", stdin="valid\n").stderr
+
+
+def test_input_for_a_compacted_target_stops_at_a_line_without_a_key(cluster):
+    cluster.with_delays("t", 1, {"cleanup.policy": "compact"})
+    lines = '{"key":"a","value":"valid"}\n{"value":"keyless"}\n{"key":"b","value":"later"}\n'
+    assert "--from-line 2`" in cluster.run("produce", "t", "--delay", "1s", "--linger", "1s", "--format", "json", stdin=lines).stderr
     cluster.await_values("t", "valid")

@@ -14,7 +14,7 @@ const BATCH_BYTES_MIN: usize = 1 << 10;
 
 pub(super) struct DelayRoute {
     admin: Admin,
-    topic: String,
+    pub(super) topic: String,
     pub(super) delay_topic: String,
     checked_at: Instant,
 }

@@ -205,7 +205,8 @@ impl FeedState {
         Some(match (is_certain, outcomes.failures.as_slice()) {
             (true, [_]) if !self.more.load(Ordering::SeqCst) => failure,
             (true, [_]) => failure.also(&format!(
-                "All other lines before {next} are stored: resume with `--from-line {next}`."
+                "All other lines before {next} are stored: resume with `--from-line {next}`. Send line {} separately.",
+                first.tag
             )),
             (true, failures) => {
                 let lines: Vec<String> = failures.iter().map(|failed| failed.tag.to_string()).collect();
@@ -231,16 +232,13 @@ fn failures_end(failures: &[FailedRecord]) -> Option<u64> {
     (last - first + 1 == lines.len() as u64).then_some(last + 1)
 }
 
-/// Whether the record itself is invalid, so that a retry would also be rejected.
+/// Whether the record is too large, so that a retry would also be rejected. Other errors may be
+/// caused by a flag or by the topic.
 fn is_record_error(error: &Error) -> bool {
-    // A delay topic that is full, or lacks its target, rejects valid records.
-    let concerns_topic =
-        matches!(error, Error::Api(error) if error.field.as_deref() == Some("topic"));
-    !concerns_topic
-        && matches!(
-            error.reason(),
-            Some(Reason::RecordTooLarge | Reason::MessageTooLarge | Reason::InvalidArgument)
-        )
+    matches!(
+        error.reason(),
+        Some(Reason::RecordTooLarge | Reason::MessageTooLarge)
+    )
 }
 
 /// Fields shared by all records of this run.
@@ -450,7 +448,11 @@ impl Feeder<'_> {
             (KeyUse::AllHaveKeys, KeyUse::NotChecked)
         ) && {
             let admin = self.copies.client.admin();
-            let described = Handle::current().block_on(admin.describe_compaction(&record.topic));
+            let topic = self
+                .route
+                .as_ref()
+                .map_or(&*record.topic, |route| &route.topic);
+            let described = Handle::current().block_on(admin.describe_compaction(topic));
             described.is_ok_and(|(_, compaction)| !compaction.is_empty())
         }
     }
