@@ -1,11 +1,10 @@
-//! Commits offsets in the target cluster.
+//! Commits and fetches offsets in the target cluster, with a short timeout.
 
 use std::time::Duration;
-use timberline_client::{Admin, ApiError, OffsetCommit};
+use timberline_client::{Admin, ApiError, CommittedOffset, OffsetCommit, Reason, TopicSelection};
 use tokio::time::timeout;
 
-/// Timeout for committing offsets.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Commits a group's offsets with a short timeout, and returns the per-offset errors.
 ///
@@ -27,12 +26,31 @@ pub(crate) async fn commit_each(
     commits: &[OffsetCommit],
 ) -> Result<Vec<Option<ApiError>>, timberline_client::Error> {
     let stored = admin.commit_group_offsets(group, commits);
-    let response = timeout(COMMIT_TIMEOUT, stored).await;
-    let response = response.unwrap_or_else(|_| {
-        Err(timberline_client::Error::Timeout {
-            what: format!("committing offsets of group {group}"),
-            after: COMMIT_TIMEOUT,
-        })
-    })?;
+    let response = limited(&format!("committing offsets of group {group}"), stored).await?;
     Ok(response.into_iter().map(|item| item.error).collect())
+}
+
+/// A group's offsets in the target, for all topics if `wanted` is empty. An unknown group has none.
+pub(crate) async fn target_offsets(
+    admin: &Admin,
+    group: &str,
+    wanted: &[TopicSelection],
+) -> Result<Vec<CommittedOffset>, timberline_client::Error> {
+    match limited("fetching offsets", admin.group_offsets(group, wanted)).await {
+        Err(error) if error.reason() == Some(Reason::UnknownGroup) => Ok(Vec::new()),
+        found => found,
+    }
+}
+
+/// Limits how long a request to the target can hold up a pass.
+pub(crate) async fn limited<T>(
+    what: &str,
+    request: impl Future<Output = Result<T, timberline_client::Error>>,
+) -> Result<T, timberline_client::Error> {
+    timeout(REQUEST_TIMEOUT, request).await.unwrap_or_else(|_| {
+        Err(timberline_client::Error::Timeout {
+            what: what.to_owned(),
+            after: REQUEST_TIMEOUT,
+        })
+    })
 }

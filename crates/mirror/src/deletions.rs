@@ -1,14 +1,36 @@
-//! Reports what the source has deleted but the copy still has. The mirror never deletes copied
+//! Reports what one cluster has deleted but the other still has. The mirror never deletes copied
 //! data, so that a mistake in the source cannot destroy both.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
+use crate::commit::limited;
 use crate::groups::CHECKPOINT_GROUP_PREFIX;
 use crate::labels::group_label;
 use crate::source::SourceMetadata;
 use crate::{Error, Mirror};
 
 impl Mirror {
+    /// Reports the copies that were deleted in the target. No write fails while the source is idle.
+    pub(crate) async fn deleted_copies(&self) -> Vec<String> {
+        let admin = self.client.admin();
+        let ids: HashSet<_> = match limited("listing topics", admin.list_topics(true)).await {
+            Ok(topics) => topics.into_iter().map(|topic| topic.topic_id).collect(),
+            Err(error) => return vec![format!("could not list the target's topics: {error}")],
+        };
+        let deleted = self
+            .partitions
+            .values()
+            .filter(|at| !ids.contains(&at.copy_id));
+        deleted
+            .map(|at| {
+                format!(
+                    "the copy of {} was deleted or is no longer accessible; run the mirror again",
+                    at.topic
+                )
+            })
+            .collect()
+    }
+
     /// Describes the copied topics that the source no longer has.
     pub(crate) async fn deleted_topics(
         &self,

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use timberline_client::{Admin, Error as ClientError, OffsetCommit, Reason, TopicSelection};
 
 use crate::Error;
-use crate::commit::commit_each;
+use crate::commit::{commit_each, target_offsets};
 use crate::labels::group_label;
 use crate::partition::{Partition, RECOMMIT_INTERVAL};
 use crate::positions::Positions;
@@ -24,6 +24,8 @@ const CONCURRENT_COMMITS: usize = 16;
 const METADATA_BYTES_MAX: usize = 4096;
 /// Maximum number of reported notices that are remembered to suppress duplicates.
 const REPORTED_MAX: usize = 1000;
+/// Interval between checks for groups that were deleted in the target, or have lost their members.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The group offsets committed to the target, and the notices already reported to the user.
 #[derive(Default)]
@@ -32,6 +34,9 @@ pub(crate) struct Groups {
     stored: BTreeMap<(String, Arc<str>, i32), Stored>,
     queues: BTreeMap<String, CopiedQueue>,
     reported: BTreeSet<String>,
+    /// The groups that have had members in the target since the last check.
+    in_use: BTreeSet<String>,
+    rechecked_at: Option<Instant>,
 }
 
 struct Stored {
@@ -53,18 +58,30 @@ pub(crate) struct GroupSyncResult {
 
 impl Groups {
     /// Copies group offsets. A group that has members or higher offsets in the target has already
-    /// migrated and is left unchanged.
+    /// migrated and is left unchanged. A pass that may be the last always checks the target again.
     pub(crate) async fn sync_offsets(
         &mut self,
         source: &mut Source,
         partitions: &BTreeMap<(Arc<str>, i32), Partition>,
         admin: &Admin,
+        may_be_last: bool,
     ) -> Result<GroupSyncResult, Error> {
+        let rechecks = may_be_last
+            || self
+                .rechecked_at
+                .is_none_or(|at| at.elapsed() >= RECHECK_INTERVAL);
+        if rechecks {
+            self.rechecked_at = Some(Instant::now());
+            self.in_use.clear();
+        }
         let mut result = GroupSyncResult::default();
         let mut commits: Vec<(String, Vec<OffsetCommit>)> = Vec::new();
         let (all, incomplete) = source.groups().await?;
         result.problems.extend(incomplete);
         self.evict_deleted(&all);
+        if rechecks {
+            self.forget_missing(admin, &mut result).await;
+        }
         for Group {
             name,
             is_share_group: is_shared,
@@ -103,14 +120,20 @@ impl Groups {
                 // Do not commit an offset whose records may not be written yet.
                 if !partition.has_overdue_writes && partition.halted.is_none() {
                     let target_offset = partition.positions.target_offset_of(committed.offset);
-                    moved.extend(
-                        self.due_commit(&group, committed, target_offset, admin)
-                            .await?,
-                    );
+                    match self
+                        .due_commit(&group, committed, target_offset, admin)
+                        .await
+                    {
+                        Ok(commit) => moved.extend(commit),
+                        Err(error) => {
+                            result.problems.insert(unreadable(&group, error));
+                            break;
+                        }
+                    }
                 }
             }
             result.count += usize::from(is_known);
-            if !moved.is_empty() {
+            if !moved.is_empty() && !self.in_use.contains(&group) {
                 commits.push((group, moved));
             }
         }
@@ -125,7 +148,13 @@ impl Groups {
                 Ok(outcomes) => outcomes,
                 // The group has already migrated.
                 Err(error) if error.reason() == Some(Reason::GroupNotEmpty) => {
-                    vec![None; moved.len()]
+                    let note =
+                        format!("{name} has members in the target, so its offsets are not copied");
+                    if self.reported.insert(note.clone()) {
+                        result.notes.push(note);
+                    }
+                    self.in_use.insert(group);
+                    continue;
                 }
                 Err(error) if error.is_retriable() => {
                     let problem = format!("{name}: could not commit its offsets: {error}");
@@ -194,6 +223,51 @@ impl Groups {
         result.notes.extend(notes);
     }
 
+    /// Forgets the offsets and queues that were deleted in the target, so that they are copied again.
+    async fn forget_missing(&mut self, admin: &Admin, result: &mut GroupSyncResult) {
+        let groups: BTreeSet<_> = self
+            .stored
+            .keys()
+            .map(|(group, ..)| group.clone())
+            .collect();
+        let fetched = groups.into_iter().map(|group| async move {
+            let offsets = target_offsets(admin, &group, &[]).await;
+            (group, offsets)
+        });
+        let mut fetched = futures::stream::iter(fetched).buffer_unordered(CONCURRENT_COMMITS);
+        let mut present = BTreeMap::new();
+        while let Some((group, offsets)) = fetched.next().await {
+            match offsets {
+                Ok(offsets) => {
+                    let committed = offsets.into_iter().filter(|at| at.offset.is_some());
+                    let keys = committed.map(|at| (Arc::from(at.topic), at.partition));
+                    present.insert(group, keys.collect::<BTreeSet<_>>());
+                }
+                Err(error) => {
+                    let is_outage = error.is_retriable();
+                    result.problems.insert(unreadable(&group, error));
+                    if is_outage {
+                        // Waiting for every group would hold up the records.
+                        return;
+                    }
+                }
+            }
+        }
+        self.stored.retain(|(group, topic, partition), _| {
+            let keys = present.get(group);
+            keys.is_none_or(|keys| keys.contains(&(Arc::clone(topic), *partition)))
+        });
+        for (group, copied) in &mut self.queues {
+            if let Err(error) = copied.forget_if_deleted(admin, group).await {
+                let is_outage = error.is_retriable();
+                result.problems.insert(unreadable(group, error));
+                if is_outage {
+                    return;
+                }
+            }
+        }
+    }
+
     /// Drops the state of groups that no longer exist in the source.
     fn evict_deleted(&mut self, source_groups: &[Group]) {
         let source_groups: BTreeSet<&str> =
@@ -214,7 +288,7 @@ impl Groups {
         committed: Committed,
         target_offset: i64,
         admin: &Admin,
-    ) -> Result<Option<OffsetCommit>, Error> {
+    ) -> Result<Option<OffsetCommit>, ClientError> {
         let mut metadata = committed.metadata;
         if metadata.len() > METADATA_BYTES_MAX {
             metadata.clear();
@@ -236,12 +310,13 @@ impl Groups {
                 topic: commit.topic.to_string(),
                 partitions: vec![committed.partition],
             };
-            let now = admin.group_offsets(group, &[wanted]).await;
-            let now = now.ok().and_then(|mut found| found.pop()?.offset);
-            return Ok(match now == Some(stored.offset) {
-                true => Some(commit.rewind()),
-                false => None,
-            });
+            let now = target_offsets(admin, group, &[wanted]).await?.pop();
+            return Ok(Some(
+                match now.and_then(|now| now.offset) == Some(stored.offset) {
+                    true => commit.rewind(),
+                    false => commit,
+                },
+            ));
         }
         let is_due = stored.offset != target_offset
             || stored.metadata != commit.metadata
@@ -256,4 +331,12 @@ pub(crate) fn is_checkpoint_group(group: &str, offsets: &[Committed]) -> bool {
     group.starts_with(CHECKPOINT_GROUP_PREFIX)
         && !offsets.is_empty()
         && offsets.iter().all(is_checkpoint)
+}
+
+fn unreadable(group: &str, error: ClientError) -> String {
+    let cause = Error::from(error).cause();
+    format!(
+        "{}: could not read it in the target: {cause}",
+        group_label(group)
+    )
 }

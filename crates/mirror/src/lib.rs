@@ -339,12 +339,19 @@ impl Mirror {
             return Err(error);
         }
         let admin = self.client.admin();
-        let groups = self
+        let may_be_last = self.stop.load(Ordering::Relaxed)
+            || self.options.until_end
+                && self
+                    .partitions
+                    .values()
+                    .all(|at| at.is_done() || at.halted.is_some());
+        let mut groups = self
             .groups
-            .sync_offsets(&mut self.source, &self.partitions, &admin)
+            .sync_offsets(&mut self.source, &self.partitions, &admin, may_be_last)
             .await?;
         self.notes.extend(groups.notes);
         self.note_partitions();
+        groups.problems.extend(self.deleted_copies().await);
         self.note_problems(&view, groups.problems);
         let mut done = self.retired_counts;
         self.partitions.values().for_each(|one| done.add(one));
@@ -389,6 +396,9 @@ impl Mirror {
                 view.leader(&partition.topic, partition.number),
                 partition.source_error,
             ) {
+                _ if !view.has(&partition.topic, partition.number) => {
+                    "is missing in the source cluster".to_owned()
+                }
                 (..0, _) => "has no leader in the source cluster".to_owned(),
                 (_, Some(code)) => Error::rejected("the fetch request", code).to_string(),
                 _ if partition.has_overdue_writes => {

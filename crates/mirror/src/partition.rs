@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use timberline_client::{
     Admin, Client, ConfigChange, Delivery, Error as ClientError, OffsetCommit, Producer,
-    ProducerRecord, Reason,
+    ProducerRecord, Reason, TopicId,
 };
 use timberline_kafka::messages::fetch::PartitionData;
 use timberline_record::{BatchBuilder, BatchOptions, Codec, Limits, Record};
@@ -84,6 +84,8 @@ pub(crate) enum Halt {
 pub(crate) struct Partition {
     pub(crate) topic: Arc<str>,
     pub(crate) number: i32,
+    /// The topic in the target to which `positions` refers.
+    pub(crate) copy_id: TopicId,
     pub(crate) positions: Positions,
     pub(crate) copied: u64,
     /// How many of those the last offset-preserving write has yet to append. They may still be rejected.
@@ -125,6 +127,7 @@ struct InFlightWrite {
 impl Partition {
     pub(crate) fn new(
         (topic, number): (Arc<str>, i32),
+        copy_id: TopicId,
         positions: Positions,
         written: Option<UncheckpointedRecords>,
         bytes_max: usize,
@@ -132,6 +135,7 @@ impl Partition {
         Partition {
             topic,
             number,
+            copy_id,
             positions,
             copied: 0,
             unwritten: Arc::default(),

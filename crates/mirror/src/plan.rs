@@ -200,6 +200,22 @@ impl Mirror {
                 // The probe below reports a target that cannot have this queue.
                 differences.extend(migration_note(&admin, &group).await.unwrap_or_default());
             }
+            let is_taken = match is_share_group {
+                true => admin.describe_group(&group, false).await.is_ok(),
+                false => admin.describe_queue(&group).await.is_ok(),
+            };
+            if is_taken {
+                let owner = if is_share_group {
+                    "consumer group"
+                } else {
+                    "queue"
+                };
+                differences.push(format!(
+                    "{} cannot be copied: the target has a {owner} of this name",
+                    group_label(&group)
+                ));
+                continue;
+            }
             let probed = match is_share_group {
                 // A change without effect checks the name and the feature level.
                 true => admin.validate_queue_config(&group, &[]).await,
@@ -207,10 +223,7 @@ impl Mirror {
             };
             match probed {
                 Err(error)
-                    if matches!(
-                        error.reason(),
-                        Some(Reason::InvalidArgument | Reason::NotSupported)
-                    ) =>
+                    if !error.is_retriable() && error.reason() != Some(Reason::UnknownGroup) =>
                 {
                     let reason = Error::from(error).cause();
                     differences.push(format!(

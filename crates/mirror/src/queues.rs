@@ -10,6 +10,7 @@ use timberline_client::{
 };
 
 use crate::Error;
+use crate::commit::limited;
 use crate::labels::group_label;
 use crate::partition::Partition;
 use crate::settings::Origin;
@@ -56,6 +57,23 @@ pub(crate) async fn migration_note(
 }
 
 impl CopiedQueue {
+    /// Starts over if the queue no longer exists in the target.
+    pub(crate) async fn forget_if_deleted(
+        &mut self,
+        admin: &Admin,
+        group: &str,
+    ) -> Result<(), ClientError> {
+        let has_existed = self.has_migrated || !self.targets.is_empty();
+        if has_existed
+            && limited("describing a queue", describe(admin, group))
+                .await?
+                .is_none()
+        {
+            *self = CopiedQueue::default();
+        }
+        Ok(())
+    }
+
     /// Copies one group, and returns whether it reads a mirrored topic. Settings that
     /// the target rejects are added to `notes`.
     pub(crate) async fn sync(

@@ -404,7 +404,13 @@ impl Mirror {
                 false => None,
             };
             let bytes_max = bytes_max.unwrap_or(usize::MAX);
-            let mut partition = Partition::new(key.clone(), positions, written, bytes_max);
+            let mut partition = Partition::new(
+                key.clone(),
+                target_topic.topic.topic_id,
+                positions,
+                written,
+                bytes_max,
+            );
             let settings = self.settings.get(name).map_or(&[][..], Vec::as_slice);
             partition.deletions = DeletionWatch::new(
                 settings,

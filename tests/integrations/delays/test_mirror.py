@@ -187,3 +187,34 @@ def test_a_mirror_reports_the_positions_that_a_used_queue_lacks(start, use):
         result = target.run("mirror", "--from", source.addresses(KAFKA), mode)
         assert "its positions and settings are no longer copied" in result.stdout + result.stderr
     assert "second/1 in the target, instead of 0" in target.run("mirror", "--from", source.addresses(KAFKA), "--verify").stdout
+
+
+def test_a_running_mirror_notices_changes_in_the_target(start, tmp_path):
+    source, target = start(), start()
+    for topic in ("t", "removed"):
+        source.create_topic(topic, 1, {})
+        source.post(topic, {"value": "v"})
+    for group in ("deleted", "busy"):
+        source.command("group", "seek", group, "--topic", "t", "--to", 1)
+    source.command("queue", "create", "q", "--topic", "t")
+    target.create_topic("other", 1, {})
+    target.post("other", {"value": "joined"})
+    arguments, bootstrap = ["mirror", "--from", source.addresses(KAFKA)], ["--bootstrap", target.addresses(GRPC)]
+    log, consumed = tmp_path / "mirror.log", tmp_path / "member.log"
+    with spawn([target.binary, "consume", "other", "--group", "busy", "--from", "beginning", *bootstrap], consumed, {}) as member:
+        try:
+            wait_for("the member", lambda: "joined" in consumed.read_text(), 60)
+            with spawn([target.binary, *arguments, *bootstrap], log, {}) as mirror:
+                try:
+                    wait_for("the first pass", lambda: "0 behind; 3 groups" in log.read_text(), 60)
+                    member.terminate()
+                    member.wait(30)
+                    for kind, name in (("group", "deleted"), ("queue", "q"), ("topic", "removed")):
+                        target.command(kind, "delete", name, "--yes")
+                finally:
+                    mirror.terminate()
+        finally:
+            member.kill()
+    target.command(*arguments, "--verify", "--topic", "t")
+    assert mirror.returncode == 1
+    assert "the copy of removed was deleted" in log.read_text()

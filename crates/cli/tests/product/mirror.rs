@@ -429,6 +429,8 @@ fn a_rejected_group_fails_the_mirror() {
             "dead",
         ])
         .ok();
+    let plan = target.run(&["mirror", "--from", &address, "--dry-run"]).out;
+    assert!(plan.contains("has a queue of this name"), "{plan}");
     let mirror = ["mirror", "--from", &address, "--until-end"];
     target.run(&mirror).fails(1, &["taken", "is not copied"]);
     assert_eq!(length(&target, "t"), 10);
