@@ -61,6 +61,7 @@ pub struct Tally {
     acknowledged: AtomicU64,
     acknowledged_bytes: AtomicU64,
     failed: AtomicU64,
+    first_failure: parking_lot::Mutex<Option<FailedRecord>>,
 }
 
 impl Tally {
@@ -83,6 +84,21 @@ impl Tally {
     pub fn acknowledge(&self, records: u64, bytes: u64) {
         self.acknowledged.fetch_add(records, Ordering::Relaxed);
         self.acknowledged_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// The failed record with the lowest tag so far.
+    pub fn first_failure(&self) -> Option<FailedRecord> {
+        self.first_failure.lock().clone()
+    }
+
+    fn record_failure(&self, tag: u64, error: &Error) {
+        let mut first = self.first_failure.lock();
+        if first.as_ref().is_none_or(|first| tag < first.tag) {
+            *first = Some(FailedRecord {
+                tag,
+                error: error.clone(),
+            });
+        }
     }
 
     /// Counts records that failed.
@@ -390,6 +406,7 @@ impl Collector {
             }
             Err(error) => {
                 self.outcomes.failed += 1;
+                self.tally.record_failure(tag, &error);
                 self.tally.fail(1);
                 if self.outcomes.failures.len() < FAILURES_MAX {
                     let error = error.clone();

@@ -286,3 +286,10 @@ def test_input_for_a_compacted_target_stops_at_a_line_without_a_key(cluster):
     lines = '{"key":"a","value":"valid"}\n{"value":"keyless"}\n{"key":"b","value":"later"}\n'
     assert "--from-line 2`" in cluster.run("produce", "t", "--delay", "1s", "--linger", "1s", "--format", "json", stdin=lines).stderr
     cluster.await_values("t", "valid")
+
+
+def test_json_resumes_at_a_line_that_also_closes_a_record(cluster):
+    cluster.with_delays("t")
+    lines = '[{\n"value":"stored"\n}, {\n"value":"resumed"\n}]\n'
+    assert cluster.run("produce", "t", "--delay", "1s", "--format", "json", "--from-line", 3, stdin=lines).returncode == 0
+    cluster.await_values("t", "resumed")

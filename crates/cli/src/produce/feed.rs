@@ -90,7 +90,11 @@ impl FeedState {
     }
 
     /// Stops sending and waits briefly for in-flight records.
-    pub(super) async fn interrupt(&self, signal: &str) -> (Outcomes, Option<Failure>) {
+    pub(super) async fn interrupt(
+        &self,
+        signal: &str,
+        is_line_input: bool,
+    ) -> (Outcomes, Option<Failure>) {
         self.stopped.store(true, Ordering::SeqCst);
         if let Some(abort) = &self.abort {
             abort.request();
@@ -115,7 +119,17 @@ impl FeedState {
             true => format!("{records} committed, {failed} aborted, {unknown} unknown"),
             false => format!("{records} acknowledged, {failed} failed, {unknown} unknown"),
         };
-        let failure = Failure::failed(format!("interrupted by {signal}: {summary}"));
+        let unit = if is_line_input { "line" } else { "piece" };
+        let cause = self
+            .tally
+            .first_failure()
+            .map_or_else(String::new, |first| {
+                format!(
+                    "; the first failure is at {unit} {}: {}",
+                    first.tag, first.error
+                )
+            });
+        let failure = Failure::failed(format!("interrupted by {signal}: {summary}{cause}"));
         (outcomes, Some(failure))
     }
 
@@ -386,6 +400,12 @@ impl Feeder<'_> {
             if self.feeding.should_stop() {
                 return Ok(());
             }
+            // In the layout `}, {`, the line of a resume hint also closes the previous record.
+            let is_resumed = lines.number() > 1 && lines.number() == self.args.from_line;
+            let line = match line.trim_ascii_start().strip_prefix(b"}") {
+                Some(rest) if is_resumed => line.slice_ref(rest),
+                _ => line,
+            };
             records.push(line, lines.number());
             while let Some(found) = records.next()? {
                 let messages = found.json.messages();

@@ -231,7 +231,7 @@ pub(crate) async fn run(mut args: ProduceArgs) -> Result<(), Failure> {
         fed = fed => fed
             .map_err(|error| Failure::failed(format!("the reading thread ended early: {error}")))?,
         // Do not wait for the reader thread, which may block on input indefinitely.
-        name = signals.next() => feeding.interrupt(name).await,
+        name = signals.next() => feeding.interrupt(name, is_line_input).await,
     };
     drop((progress, watch));
     if let Some(producer) = producer.filter(|_| !feeding.is_stopped()) {
