@@ -248,7 +248,11 @@ pub(crate) async fn create(
         .filter(|key| decides(key) && !on_topic(key) && is_default(key));
     let resets: Vec<_> = idle.map(ConfigChange::reset).collect();
     if !resets.is_empty() {
-        admin.alter_config(name, &resets, false).await?;
+        match admin.alter_config(name, &resets, false).await {
+            Err(error) if error.is_retriable() => return Err(error.into()),
+            // Without the permission, the overrides stay and the effective values are the same.
+            _ => {}
+        }
     }
     Ok(notes)
 }
