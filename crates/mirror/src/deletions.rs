@@ -51,7 +51,7 @@ impl Mirror {
             .collect())
     }
 
-    /// Describes the inactive target groups with offsets that their source group lacks.
+    /// Describes the target's queues, and the offsets of its inactive groups, that the source lacks.
     pub(crate) async fn deleted_offsets(
         &mut self,
         view: &SourceMetadata,
@@ -61,6 +61,22 @@ impl Mirror {
             return Ok(notes);
         };
         let in_source: BTreeSet<_> = in_source.into_iter().map(|group| group.name).collect();
+        // A target below the feature level of queues has none.
+        for queue in admin
+            .list_queues()
+            .await
+            .into_iter()
+            .flat_map(|list| list.queues)
+        {
+            let is_mirrored =
+                |topic: &String| view.has(topic, 0) && self.options.includes(topic, false);
+            if !in_source.contains(&queue.group) && queue.topics.iter().any(is_mirrored) {
+                notes.push(format!(
+                    "{} is a queue only in the target; it may have been deleted in the source",
+                    group_label(&queue.group)
+                ));
+            }
+        }
         for group in admin.list_groups("").await?.groups {
             let name = &group.group;
             if group.members > 0 || name.starts_with(CHECKPOINT_GROUP_PREFIX) {

@@ -24,6 +24,9 @@ const CONCURRENT_COMMITS: usize = 16;
 const METADATA_BYTES_MAX: usize = 4096;
 /// Maximum number of reported notices that are remembered to suppress duplicates.
 const REPORTED_MAX: usize = 1000;
+/// How long the copied offsets of a group that is no longer listed are remembered. Without them, a
+/// rewind cannot be told from a commit in the target.
+const UNLISTED_RETENTION: Duration = Duration::from_secs(600);
 /// Interval between checks for groups that were deleted in the target, or have lost their members.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -37,6 +40,8 @@ pub(crate) struct Groups {
     /// The groups that have had members in the target since the last check.
     in_use: BTreeSet<String>,
     rechecked_at: Option<Instant>,
+    /// When the source last listed each group.
+    listed_at: BTreeMap<String, Instant>,
 }
 
 struct Stored {
@@ -270,12 +275,15 @@ impl Groups {
 
     /// Drops the state of groups that no longer exist in the source.
     fn evict_deleted(&mut self, source_groups: &[Group]) {
-        let source_groups: BTreeSet<&str> =
-            source_groups.iter().map(|group| &*group.name).collect();
+        let now = Instant::now();
+        self.listed_at
+            .extend(source_groups.iter().map(|group| (group.name.clone(), now)));
+        self.listed_at
+            .retain(|_, at| now - *at < UNLISTED_RETENTION);
         self.stored
-            .retain(|(group, ..), _| source_groups.contains(&**group));
+            .retain(|(group, ..), _| self.listed_at.contains_key(group));
         self.queues
-            .retain(|group, _| source_groups.contains(&**group));
+            .retain(|group, _| self.listed_at.contains_key(group));
         if self.reported.len() > REPORTED_MAX {
             self.reported.clear();
         }

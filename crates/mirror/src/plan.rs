@@ -1,5 +1,6 @@
 //! The dry run: reports what would be copied and what would differ.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use timberline_client::Reason;
@@ -10,7 +11,7 @@ use crate::partition::NOT_A_COPY;
 use crate::positions::Positions;
 use crate::queues::migration_note;
 use crate::settings;
-use crate::source::{SourceMetadata, Topic};
+use crate::source::{Committed, SourceMetadata, Topic};
 use crate::{Error, Mirror};
 
 /// Advice for applications that store offsets externally.
@@ -199,6 +200,8 @@ impl Mirror {
             if is_share_group {
                 // The probe below reports a target that cannot have this queue.
                 differences.extend(migration_note(&admin, &group).await.unwrap_or_default());
+            } else {
+                differences.extend(self.use_in_target(&group, &offsets).await);
             }
             let is_taken = match is_share_group {
                 true => admin.describe_group(&group, false).await.is_ok(),
@@ -235,6 +238,36 @@ impl Mirror {
             }
         }
         Ok(count)
+    }
+
+    /// Describes a consumer group that would be skipped because it is used in the target.
+    async fn use_in_target(&self, group: &str, offsets: &[Committed]) -> Option<String> {
+        let (admin, name) = (self.client.admin(), group_label(group));
+        if !admin
+            .describe_group(group, false)
+            .await
+            .ok()?
+            .members
+            .is_empty()
+        {
+            return Some(format!(
+                "{name} has members in the target, so its offsets would not be copied"
+            ));
+        }
+        let source: HashMap<_, _> = offsets
+            .iter()
+            .map(|at| ((&*at.topic, at.partition), at.offset))
+            .collect();
+        let target = admin.group_offsets(group, &[]).await.ok()?;
+        let ahead = target.iter().find(|at| {
+            let offset = source.get(&(&*at.topic, at.partition));
+            self.options.includes(&at.topic, false)
+                && offset.is_some_and(|offset| at.offset > Some(*offset))
+        })?;
+        Some(format!(
+            "{name} has a higher offset for {}/{} in the target, and would not be rewound",
+            ahead.topic, ahead.partition
+        ))
     }
 
     /// Reports a topic that only the source compacts. Compaction and offset preservation need the

@@ -218,3 +218,34 @@ def test_a_running_mirror_notices_changes_in_the_target(start, tmp_path):
     target.command(*arguments, "--verify", "--topic", "t")
     assert mirror.returncode == 1
     assert "the copy of removed was deleted" in log.read_text()
+
+
+def test_a_dry_run_reports_groups_that_would_differ(start):
+    source, target = start(), start()
+    source.create_topic("t", 1, {})
+    source.post("t", {"value": "v"})
+    source.command("group", "seek", "g", "--topic", "t", "--to", 1)
+    source.command("queue", "create", "q", "--topic", "t")
+    mirror = ["mirror", "--from", source.addresses(KAFKA)]
+    target.command(*mirror, "--until-end")
+    source.command("group", "seek", "g", "--to", 0)
+    source.command("queue", "delete", "q", "--yes")
+    assert "has a higher offset for t/0" in target.run(*mirror, "--dry-run").stdout
+    assert "is a queue only in the target" in target.run(*mirror, "--until-end").stderr
+
+
+def test_a_mirror_rewinds_a_group_that_was_missing_for_a_pass(start, tmp_path):
+    source, target = start(), start()
+    source.create_topic("t", 1, {})
+    source.post("t", {"value": "v"})
+    source.command("group", "seek", "g", "--topic", "t", "--to", 1)
+    arguments, log = ["mirror", "--from", source.addresses(KAFKA)], tmp_path / "mirror.log"
+    with spawn([target.binary, *arguments, "--bootstrap", target.addresses(GRPC)], log, {}) as mirror:
+        try:
+            wait_for("the group", lambda: "; 1 group" in log.read_text(), 60)
+            source.command("group", "delete", "g", "--yes")
+            wait_for("its deletion", lambda: "; 0 groups" in log.read_text().rpartition("; 1 group")[2], 60)
+            source.command("group", "seek", "g", "--topic", "t", "--to", 0)
+        finally:
+            mirror.terminate()
+    target.command(*arguments, "--verify")

@@ -2,6 +2,7 @@
 
 mod configuration;
 mod connection;
+mod group_list;
 mod login;
 pub(crate) mod records;
 
@@ -11,8 +12,8 @@ use std::sync::Arc;
 
 use timberline_kafka::messages::{
     describe_acls, describe_client_quotas, describe_producers, describe_share_group_offsets,
-    describe_user_scram_credentials, fetch, find_coordinator, list_groups, list_offsets,
-    list_transactions, metadata, offset_fetch,
+    describe_user_scram_credentials, fetch, find_coordinator, list_offsets, list_transactions,
+    metadata, offset_fetch,
 };
 
 use timberline_record::Record;
@@ -399,47 +400,6 @@ impl Source {
             address: self.bootstrap.join(","),
             cause: "the metadata lists no brokers".to_owned(),
         })
-    }
-
-    /// Lists the consumer and share groups of all reachable brokers. Also returns an error if the list
-    /// is incomplete.
-    pub(crate) async fn groups(&mut self) -> Result<(Vec<Group>, Option<String>), Error> {
-        let mut incomplete = None;
-        let mut groups = Vec::new();
-        for broker in self.addresses.keys().copied().collect::<Vec<_>>() {
-            let request = list_groups::Request::default();
-            let response = match self
-                .send_request(broker, &request, version::LIST_GROUPS)
-                .await
-            {
-                // An unresponsive broker's groups will be listed by their next coordinator.
-                Err(error) if error.is_retriable() => {
-                    incomplete = Some(error);
-                    continue;
-                }
-                response => response?,
-            };
-            if let Err(error) = check("the request to list groups", response.error_code) {
-                incomplete = Some(error);
-            }
-            let group = |item: list_groups::ListedGroup| {
-                // A group that only stores offsets has no protocol type.
-                let is_shared = match item.protocol_type.as_str() {
-                    "" | "consumer" | "streams" => false,
-                    "share" => true,
-                    _ => return None,
-                };
-                Some(Group {
-                    name: item.group_id,
-                    is_share_group: is_shared,
-                })
-            };
-            groups.extend(response.groups.into_iter().filter_map(group));
-        }
-        Ok((
-            groups,
-            incomplete.map(|error| format!("some source groups cannot be listed: {error}")),
-        ))
     }
 
     async fn coordinator(&mut self, group: &str) -> Result<i32, Error> {
