@@ -54,6 +54,13 @@ impl Mirror {
             plan.topics += 1;
             plan.partitions += topic.leaders.len();
             let ranges = self.source.ranges(name, topic).await;
+            if ranges.len() < topic.leaders.len() {
+                let (readable, all) = (ranges.len(), topic.leaders.len());
+                let note = format!(
+                    "only {readable} of {all} partitions can be read in the source; the records of the others are not counted"
+                );
+                self.differences.add(name, vec![note]);
+            }
             for (number, range) in &ranges {
                 let end = self
                     .source

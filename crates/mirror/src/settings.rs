@@ -249,7 +249,7 @@ pub(crate) async fn create(
     let resets: Vec<_> = idle.map(ConfigChange::reset).collect();
     if !resets.is_empty() {
         match admin.alter_config(name, &resets, false).await {
-            Err(error) if error.is_retriable() => return Err(error.into()),
+            Err(error) if error.is_retriable() => return Err(error),
             // Without the permission, the overrides stay and the effective values are the same.
             _ => {}
         }

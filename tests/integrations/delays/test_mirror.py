@@ -249,3 +249,11 @@ def test_a_mirror_rewinds_a_group_that_was_missing_for_a_pass(start, tmp_path):
         finally:
             mirror.terminate()
     target.command(*arguments, "--verify")
+
+
+def test_a_dry_run_reports_unreadable_partitions(start):
+    source, target = start(3), start()
+    source.create_topic("t", 3, {}, replicas=1)
+    source.kill(3)
+    plan = ["mirror", "--from", source.addresses(KAFKA), "--dry-run"]
+    wait_for("the report", lambda: "only 2 of 3 partitions" in target.run(*plan).stdout, 40)
