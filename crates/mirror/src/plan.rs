@@ -36,6 +36,14 @@ pub struct Plan {
     pub differences: Vec<String>,
 }
 
+/// What the target would do with a group.
+enum GroupCheck {
+    /// The note says why the group would be left unchanged.
+    Accepted(Option<String>),
+    /// The kind of group that has the name.
+    NameTaken(&'static str),
+}
+
 impl Mirror {
     /// Compares both clusters without writing anything.
     ///
@@ -125,6 +133,10 @@ impl Mirror {
                 found.extend(settings::shorter_defaults(&source, &target.config));
                 found.extend(settings::alterations(&target.config));
                 found.extend(partition_count_note(target.topic.partitions.len(), count));
+                let (readable, all) = (target.partitions.len(), target.topic.partitions.len());
+                if readable < all {
+                    found.push(format!("only {readable} of {all} partitions can be read in the target; the others are not checked"));
+                }
                 let wanted = [timberline_client::TopicSelection::all(&**name)];
                 let known = self.checkpoints(&wanted).await?;
                 for state in target
@@ -179,7 +191,6 @@ impl Mirror {
         view: &SourceMetadata,
         differences: &mut Vec<String>,
     ) -> Result<usize, Error> {
-        let admin = self.client.admin();
         let mut count = 0;
         let (groups, incomplete) = self.source.groups().await?;
         differences.extend(incomplete);
@@ -204,77 +215,68 @@ impl Mirror {
             if !is_copied || is_checkpoint_group(&group, &offsets) {
                 continue;
             }
-            if is_share_group {
-                // The probe below reports a target that cannot have this queue.
-                differences.extend(migration_note(&admin, &group).await.unwrap_or_default());
-            } else {
-                differences.extend(self.use_in_target(&group, &offsets).await);
-            }
-            let is_taken = match is_share_group {
-                true => admin.describe_group(&group, false).await.is_ok(),
-                false => admin.describe_queue(&group).await.is_ok(),
-            };
-            if is_taken {
-                let owner = if is_share_group {
-                    "consumer group"
-                } else {
-                    "queue"
-                };
-                differences.push(format!(
-                    "{} cannot be copied: the target has a {owner} of this name",
-                    group_label(&group)
-                ));
-                continue;
-            }
-            let probed = match is_share_group {
-                // A change without effect checks the name and the feature level.
-                true => admin.validate_queue_config(&group, &[]).await,
-                false => admin.group_offsets(&group, &[]).await.map(drop),
-            };
-            match probed {
-                Err(error)
-                    if !error.is_retriable() && error.reason() != Some(Reason::UnknownGroup) =>
-                {
-                    let reason = Error::from(error).cause();
-                    differences.push(format!(
-                        "{} cannot be copied: {reason}",
-                        group_label(&group)
-                    ));
+            let name = group_label(&group);
+            match self.check_group(&group, is_share_group, &offsets).await {
+                Ok(GroupCheck::Accepted(note)) => {
+                    count += 1;
+                    differences.extend(note);
                 }
-                _ => count += 1,
+                Ok(GroupCheck::NameTaken(owner)) => differences.push(format!(
+                    "{name} cannot be copied: the target has a {owner} of this name"
+                )),
+                Err(error) if error.is_retriable() => {
+                    count += 1;
+                    differences.push(format!("{name}: could not check it in the target: {error}"));
+                }
+                Err(error) => {
+                    differences.push(format!("{name} cannot be copied: {}", error.cause()))
+                }
             }
         }
         Ok(count)
     }
 
-    /// Describes a consumer group that would be skipped because it is used in the target.
-    async fn use_in_target(&self, group: &str, offsets: &[Committed]) -> Option<String> {
+    async fn check_group(
+        &self,
+        group: &str,
+        is_share_group: bool,
+        offsets: &[Committed],
+    ) -> Result<GroupCheck, Error> {
         let (admin, name) = (self.client.admin(), group_label(group));
-        if !admin
-            .describe_group(group, false)
-            .await
-            .ok()?
-            .members
-            .is_empty()
-        {
-            return Some(format!(
+        let members = match admin.describe_group(group, false).await {
+            Err(error) if error.reason() == Some(Reason::UnknownGroup) => None,
+            described => Some(described?.members.len()),
+        };
+        let note = match (is_share_group, members) {
+            (true, Some(_)) => return Ok(GroupCheck::NameTaken("consumer group")),
+            (true, None) => {
+                // A change without effect checks the name and the feature level.
+                admin.validate_queue_config(group, &[]).await?;
+                migration_note(&admin, group).await?
+            }
+            (false, None) => match admin.describe_queue(group).await {
+                Ok(_) => return Ok(GroupCheck::NameTaken("queue")),
+                Err(error) if error.is_retriable() => return Err(error.into()),
+                Err(_) => None,
+            },
+            (false, Some(0)) => {
+                let source: HashMap<_, _> = offsets
+                    .iter()
+                    .map(|at| ((&*at.topic, at.partition), at.offset))
+                    .collect();
+                let target = admin.group_offsets(group, &[]).await?;
+                let ahead = target.iter().find(|at| {
+                    let offset = source.get(&(&*at.topic, at.partition));
+                    self.options.includes(&at.topic, false)
+                        && offset.is_some_and(|offset| at.offset > Some(*offset))
+                });
+                ahead.map(|at| format!("{name} has a higher offset for {}/{} in the target, and would not be rewound", at.topic, at.partition))
+            }
+            (false, Some(_)) => Some(format!(
                 "{name} has members in the target, so its offsets would not be copied"
-            ));
-        }
-        let source: HashMap<_, _> = offsets
-            .iter()
-            .map(|at| ((&*at.topic, at.partition), at.offset))
-            .collect();
-        let target = admin.group_offsets(group, &[]).await.ok()?;
-        let ahead = target.iter().find(|at| {
-            let offset = source.get(&(&*at.topic, at.partition));
-            self.options.includes(&at.topic, false)
-                && offset.is_some_and(|offset| at.offset > Some(*offset))
-        })?;
-        Some(format!(
-            "{name} has a higher offset for {}/{} in the target, and would not be rewound",
-            ahead.topic, ahead.partition
-        ))
+            )),
+        };
+        Ok(GroupCheck::Accepted(note))
     }
 
     /// Reports a topic that only the source compacts. Compaction and offset preservation need the

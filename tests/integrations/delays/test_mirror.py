@@ -54,7 +54,7 @@ def test_commands_warn_of_waiting_records(start):
     target.command("topic", "delete", "t-delayed", "--yes")
     target.command(*mirror)
     source.command("topic", "trim", "t-delayed", "--before", 1, "--yes")
-    assert "will deliver those that were cancelled" in target.run(*mirror).stderr
+    assert "may deliver those that were cancelled" in target.run(*mirror).stderr
 
 
 def test_a_stopping_mirror_copies_a_new_delay(start, tmp_path):
@@ -252,8 +252,14 @@ def test_a_mirror_rewinds_a_group_that_was_missing_for_a_pass(start, tmp_path):
 
 
 def test_a_dry_run_reports_unreadable_partitions(start):
-    source, target = start(3), start()
-    source.create_topic("t", 3, {}, replicas=1)
-    source.kill(3)
-    plan = ["mirror", "--from", source.addresses(KAFKA), "--dry-run"]
-    wait_for("the report", lambda: "only 2 of 3 partitions" in target.run(*plan).stdout, 40)
+    damaged, intact = start(3), start()
+    for cluster in (damaged, intact):
+        cluster.create_topic("t", 3, {}, replicas=1)
+    damaged.kill(3)
+
+    def reports(source, target, side):
+        plan = target.run("mirror", "--from", source.addresses(KAFKA), "--dry-run")
+        return f"only 2 of 3 partitions can be read in the {side}" in plan.stdout
+
+    wait_for("the source's partition", lambda: reports(damaged, intact, "source"), 60)
+    wait_for("the target's partition", lambda: reports(intact, damaged, "target"), 60)

@@ -181,6 +181,10 @@ impl Source {
         }
         match self.addresses.get(&broker) {
             Some(address) => login::open(broker, address, &self.access).await,
+            None if broker == UNKNOWN_BROKER => Err(Error::Unreachable {
+                address: "the source".to_owned(),
+                cause: "the partition has no leader".to_owned(),
+            }),
             None => Err(Error::Unreachable {
                 address: format!("broker {broker}"),
                 cause: "its address is not known".to_owned(),
