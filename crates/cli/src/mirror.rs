@@ -187,7 +187,7 @@ fn plan_text(plan: &Plan) -> String {
         count(plan.groups, "group"),
     );
     if plan.differences.is_empty() {
-        text += "the target will not differ from the source\n";
+        text += "found no conflicts or differing settings; only --verify compares records\n";
     }
     for entry in &plan.differences {
         text += &format!("  {entry}\n");

@@ -1,9 +1,10 @@
 //! The dry run: reports what would be copied and what would differ.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 
-use timberline_client::Reason;
+use timberline_client::{PartitionState, Reason};
 
 use crate::groups::is_checkpoint_group;
 use crate::labels::group_label;
@@ -36,6 +37,28 @@ pub struct Plan {
     pub differences: Vec<String>,
 }
 
+/// The checkpoints from which the mirror would continue.
+type Resumed = HashMap<(Arc<str>, i32), Positions>;
+
+/// Describes writes to a copy, and deletions in its source.
+fn changes_since(
+    checkpoint: &Positions,
+    copy: &PartitionState,
+    source_start: Option<i64>,
+) -> Vec<String> {
+    let (number, mut notes) = (copy.partition, Vec::new());
+    if copy.high_watermark > checkpoint.target {
+        notes.push(format!("partition {number} has records after the mirror's checkpoint, and cannot be copied unless a mirror wrote them"));
+    }
+    let start = source_start.map_or(0, |start| checkpoint.target_offset_of(start));
+    if start.min(copy.high_watermark) > copy.log_start_offset {
+        notes.push(format!(
+            "partition {number} may keep records that were deleted or cancelled in the source"
+        ));
+    }
+    notes
+}
+
 /// What the target would do with a group.
 enum GroupCheck {
     /// The note says why the group would be left unchanged.
@@ -54,7 +77,11 @@ impl Mirror {
         self.check_requested_topics(&view)?;
         let omitted = self.omitted_delays(&view).await?;
         self.notes.extend(omitted);
-        let mut plan = Plan::default();
+        let deleted = self.deleted_topics(&view).await?;
+        self.notes.extend(deleted);
+        let deleted = self.deleted_offsets(&view).await?;
+        self.notes.extend(deleted);
+        let (mut plan, mut resumed) = (Plan::default(), Resumed::new());
         for (name, topic) in &view.topics {
             if !self.options.includes(name, topic.is_internal) {
                 continue;
@@ -85,7 +112,8 @@ impl Mirror {
                     self.notes.push(format!("{name}/{number} cannot be copied completely while transaction {id:?} is open"));
                 }
             }
-            self.compare_topic(name, topic).await?;
+            self.compare_topic(name, topic, &ranges, &mut resumed)
+                .await?;
 
             let moved = ranges.iter().map(|(number, range)| (*number, range.start));
             self.note_offsets(name, &moved.collect::<Vec<_>>());
@@ -93,7 +121,9 @@ impl Mirror {
         plan.differences = std::mem::take(&mut self.notes);
         plan.differences.extend(self.differences.take());
         plan.differences.extend(self.offsets_advice(&view));
-        let groups = self.plan_groups(&view, &mut plan.differences).await?;
+        let groups = self
+            .plan_groups(&view, &resumed, &mut plan.differences)
+            .await?;
         plan.groups = groups;
         Ok(plan)
     }
@@ -120,7 +150,13 @@ impl Mirror {
     }
 
     /// Determines how a topic's copy will differ from the source.
-    async fn compare_topic(&mut self, name: &Arc<str>, topic: &Topic) -> Result<(), Error> {
+    async fn compare_topic(
+        &mut self,
+        name: &Arc<str>,
+        topic: &Topic,
+        ranges: &[(i32, Range<i64>)],
+        resumed: &mut Resumed,
+    ) -> Result<(), Error> {
         let admin = self.client.admin();
         let source = self.source.settings(name).await?;
         self.note_compaction(name, &source);
@@ -139,15 +175,12 @@ impl Mirror {
                 }
                 let wanted = [timberline_client::TopicSelection::all(&**name)];
                 let known = self.checkpoints(&wanted).await?;
-                for state in target
-                    .partitions
-                    .iter()
-                    .filter(|item| item.high_watermark > 0)
-                {
+                for state in &target.partitions {
                     let known = known.iter().find(|item| item.partition == state.partition);
                     let known = known.and_then(|item| Positions::from_text(&item.metadata));
                     let number = state.partition;
                     match known {
+                        None if state.high_watermark == 0 => {}
                         None => {
                             found.push(format!("partition {number} cannot be copied: {NOT_A_COPY}"))
                         }
@@ -163,7 +196,15 @@ impl Mirror {
                         Some(item) if is_recreated(&item) => {
                             found.push(format!("partition {number} was recreated in the source: its new records will be appended after the old ones"));
                         }
-                        Some(_) => {}
+                        Some(item) => {
+                            let range = ranges.iter().find(|(at, _)| *at == number);
+                            found.extend(changes_since(
+                                &item,
+                                state,
+                                range.map(|(_, range)| range.start),
+                            ));
+                            resumed.insert((Arc::clone(name), number), item);
+                        }
                     }
                 }
                 found
@@ -189,6 +230,7 @@ impl Mirror {
     async fn plan_groups(
         &mut self,
         view: &SourceMetadata,
+        resumed: &Resumed,
         differences: &mut Vec<String>,
     ) -> Result<usize, Error> {
         let mut count = 0;
@@ -216,7 +258,10 @@ impl Mirror {
                 continue;
             }
             let name = group_label(&group);
-            match self.check_group(&group, is_share_group, &offsets).await {
+            match self
+                .check_group(&group, is_share_group, &offsets, resumed)
+                .await
+            {
                 Ok(GroupCheck::Accepted(note)) => {
                     count += 1;
                     differences.extend(note);
@@ -241,6 +286,7 @@ impl Mirror {
         group: &str,
         is_share_group: bool,
         offsets: &[Committed],
+        resumed: &Resumed,
     ) -> Result<GroupCheck, Error> {
         let (admin, name) = (self.client.admin(), group_label(group));
         let members = match admin.describe_group(group, false).await {
@@ -262,13 +308,18 @@ impl Mirror {
             (false, Some(0)) => {
                 let source: HashMap<_, _> = offsets
                     .iter()
-                    .map(|at| ((&*at.topic, at.partition), at.offset))
+                    .filter_map(|at| {
+                        let positions = resumed.get(&(Arc::clone(&at.topic), at.partition))?;
+                        Some((
+                            (&*at.topic, at.partition),
+                            positions.target_offset_of(at.offset),
+                        ))
+                    })
                     .collect();
                 let target = admin.group_offsets(group, &[]).await?;
                 let ahead = target.iter().find(|at| {
                     let offset = source.get(&(&*at.topic, at.partition));
-                    self.options.includes(&at.topic, false)
-                        && offset.is_some_and(|offset| at.offset > Some(*offset))
+                    offset.is_some_and(|offset| at.offset > Some(*offset))
                 });
                 ahead.map(|at| format!("{name} has a higher offset for {}/{} in the target, and would not be rewound", at.topic, at.partition))
             }

@@ -104,7 +104,7 @@ pub(crate) fn is_delay_topic(settings: &[Setting]) -> bool {
 }
 
 /// Why a delay topic's records cannot follow those of its predecessor.
-pub(crate) const NEEDS_OFFSETS: &str = "it is a delay topic, and its copy has records of an earlier topic, or other offsets. Delete the copy and start the mirror again. If producers or deliveries have started there, exclude the topic instead";
+pub(crate) const NEEDS_OFFSETS: &str = "it is a delay topic, and its copy belongs to an earlier topic, or has other offsets. Delete the copy and start the mirror again. If producers or deliveries have started there, exclude the topic instead";
 
 pub(crate) const LACKS_WAITING: &str = "it has become a delay topic, but its copy has deleted records under the earlier retention. Delete the copy and start the mirror again. If producers or deliveries have started there, exclude the topic instead";
 
@@ -384,13 +384,14 @@ pub(crate) fn differences(source: &[Setting], target: &[ConfigEntry]) -> Vec<Str
         let Setting { key, value, .. } = item;
         match entry {
             Some(entry) if item.is_same(&entry.value) => None,
+            Some(_) if key == TARGET && value.is_empty() => Some("only the copy is a delay topic, so records cannot be copied while it delivers".to_owned()),
             // See `pause_delivery`: this is not the source's value.
             _ if key == PAUSED && is_delay_topic(source) => Some(
                 match target
                     .iter()
                     .any(|entry| entry.key == TARGET && !entry.value.is_empty())
                 {
-                    true => "the copy is not paused, so both clusters may deliver its records",
+                    true => "the copy is not paused, so new records cannot be copied, and both clusters may deliver the others",
                     false => "the copy is not a delay topic, so it never delivers its records",
                 }
                 .to_owned(),

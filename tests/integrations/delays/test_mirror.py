@@ -232,6 +232,11 @@ def test_a_dry_run_reports_groups_that_would_differ(start):
     source.command("queue", "delete", "q", "--yes")
     assert "has a higher offset for t/0" in target.run(*mirror, "--dry-run").stdout
     assert "is a queue only in the target" in target.run(*mirror, "--until-end").stderr
+    source.command("topic", "trim", "t", "--all", "--yes")
+    target.post("t", {"value": "foreign"})
+    plan = target.run(*mirror, "--dry-run").stdout
+    for note in ("is a queue only in the target", "deleted or cancelled in the source", "after the mirror's checkpoint"):
+        assert note in plan
 
 
 def test_a_mirror_rewinds_a_group_that_was_missing_for_a_pass(start, tmp_path):
