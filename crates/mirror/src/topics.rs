@@ -393,7 +393,9 @@ impl Mirror {
             }
             let written = match end > positions.target {
                 true => {
-                    let written = UncheckpointedRecords::new(positions.target, end, has_times);
+                    let mut written = UncheckpointedRecords::new(positions.target, end, has_times);
+                    // A foreign progress record would mark waiting records as delivered.
+                    written.is_exact = is_delay_topic;
                     let from = positions.target.max(state.log_start_offset);
                     let read = read(&self.client, name, state.partition, from, written).await?;
                     if read.is_none() {

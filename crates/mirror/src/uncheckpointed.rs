@@ -17,6 +17,9 @@ pub(crate) struct UncheckpointedRecords {
     records: VecDeque<(i64, u64, i64)>,
     /// Whether the target preserves source timestamps.
     preserves_timestamps: bool,
+    /// Whether both clusters must have the same records. Otherwise retention or compaction may have
+    /// removed some from either.
+    pub(crate) is_exact: bool,
 }
 
 impl UncheckpointedRecords {
@@ -28,6 +31,7 @@ impl UncheckpointedRecords {
             end,
             records: VecDeque::new(),
             preserves_timestamps: with_times,
+            is_exact: false,
         }
     }
 
@@ -76,7 +80,17 @@ impl UncheckpointedRecords {
             .records
             .partition_point(|(offset, ..)| *offset <= record.offset);
         let last = self.records.drain(..passed).next_back();
-        last.is_some_and(|entry| entry.0 == record.offset && !self.is_copy_of(record)(&entry))
+        match last.filter(|entry| entry.0 == record.offset) {
+            Some(entry) => !self.is_copy_of(record)(&entry) || self.is_exact && passed > 1,
+            None => self.is_exact,
+        }
+    }
+
+    /// Forgets the records below `offset`, and returns whether they should have been matched.
+    pub(crate) fn discard_below(&mut self, offset: i64) -> bool {
+        let passed = self.records.partition_point(|(at, ..)| *at < offset);
+        self.records.drain(..passed);
+        self.is_exact && passed > 0
     }
 
     /// Returns the target's end offset.
@@ -136,6 +150,22 @@ mod tests {
             at.map(|record| written.conflicts_with(&record)),
             [false, false, true]
         );
+    }
+
+    #[test]
+    fn an_exact_copy_has_no_missing_or_additional_records() {
+        let exact = || UncheckpointedRecords {
+            is_exact: true,
+            ..written(12, &["c", "d"])
+        };
+        for (offset, value, conflicts) in [(11, "b", true), (12, "c", false), (13, "d", true)] {
+            let record = Record {
+                offset,
+                ..record(value, 5)
+            };
+            assert_eq!(exact().conflicts_with(&record), conflicts, "{offset}");
+        }
+        assert!(!exact().discard_below(12) && exact().discard_below(13));
     }
 
     #[test]

@@ -268,3 +268,16 @@ def test_a_dry_run_reports_unreadable_partitions(start):
 
     wait_for("the source's partition", lambda: reports(damaged, intact, "source"), 60)
     wait_for("the target's partition", lambda: reports(intact, damaged, "target"), 60)
+
+
+def test_a_cancelled_record_in_the_copy_does_not_replace_a_real_one(start):
+    source, target = start(), start()
+    source.with_delays("t")
+    mirror = ["mirror", "--from", source.addresses(KAFKA), "--until-end"]
+    target.command(*mirror)
+    target.post("t", {"value": "rehearsal", "delay": "1h"})
+    target.command("topic", "trim", "t-delayed", "--all", "--yes")
+    source.post("t", {"value": "real", "delay": "1h"}, {"value": "later", "delay": "1h"})
+    result = target.run(*mirror)
+    assert result.returncode == 1
+    assert " 0 records copied" in result.stdout

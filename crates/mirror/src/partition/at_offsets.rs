@@ -116,6 +116,11 @@ impl Partition {
             end,
             open: None,
         };
+        if let Some(written) = &mut self.uncheckpointed {
+            // The source has deleted these.
+            written.discard_below(self.positions.source);
+        }
+        let copied_before = self.copied;
         for part in parts {
             let from = self.positions.source.max(part.first_offset);
             match part.records {
@@ -141,10 +146,19 @@ impl Partition {
         if let Err(error) = batches.close_at(next) {
             self.halt(Halt::Temporary(error.to_string()));
         }
+        if self
+            .uncheckpointed
+            .as_mut()
+            .is_some_and(|written| written.discard_below(next))
+        {
+            self.halt_on_foreign_records();
+        }
         self.positions.target = next;
         self.uncheckpointed.take_if(|written| written.end() <= next);
         if self.halted.is_none() {
             self.send_batches(batches, target).await;
+        } else {
+            self.copied = copied_before;
         }
         Ok(())
     }
