@@ -643,11 +643,21 @@ impl Partition {
             return;
         }
         if self.positions.has_copied_records() {
-            self.missed += deleted as u64;
-            let last = log_start - 1;
-            self.note(&format!(
-                "offsets {next} to {last} were deleted in the source before they were copied"
-            ));
+            // An earlier mirror may have copied some of them after its checkpoint.
+            let written = self
+                .uncheckpointed
+                .as_ref()
+                .filter(|_| self.positions.preserves_offsets);
+            let (first, last) = (
+                written.map_or(next, |written| written.end().max(next)),
+                log_start - 1,
+            );
+            if first <= last {
+                self.missed += (log_start - first) as u64;
+                self.note(&format!(
+                    "offsets {first} to {last} were deleted in the source before they were copied"
+                ));
+            }
         } else if self.positions.preserves_offsets {
             let copied_from = self
                 .uncheckpointed

@@ -12,7 +12,7 @@ use timberline_client::{
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::copy::checkpoint;
-use crate::deletion_watch::DeletionWatch;
+use crate::deletion_watch::{DeletionWatch, tombstone_retention};
 use crate::identity::Comparison;
 use crate::partition::{Halt, NOT_A_COPY, Partition, Target, truncated_message};
 use crate::plan::partition_count_note;
@@ -326,7 +326,9 @@ impl Mirror {
         let has_times = value("message.timestamp.type") != Some("LogAppendTime");
         let bytes_max = value(MESSAGE_BYTES).and_then(|value| value.parse().ok());
         // The known settings may be those of an earlier topic with this name.
-        let is_delay_topic = settings::is_delay_topic(&self.source.settings(name).await?);
+        let source_settings = self.source.settings(name).await?;
+        let is_delay_topic = settings::is_delay_topic(&source_settings);
+        let is_compacted = tombstone_retention(&source_settings).is_some();
         let mut is_any_new = false;
         for state in &target_topic.partitions {
             let key = (Arc::clone(name), state.partition);
@@ -394,8 +396,8 @@ impl Mirror {
             let written = match end > positions.target {
                 true => {
                     let mut written = UncheckpointedRecords::new(positions.target, end, has_times);
-                    // A foreign progress record would mark waiting records as delivered.
-                    written.is_exact = is_delay_topic;
+                    (written.rejects_extra, written.rejects_missing) =
+                        (!is_compacted, is_delay_topic);
                     let from = positions.target.max(state.log_start_offset);
                     let read = read(&self.client, name, state.partition, from, written).await?;
                     if read.is_none() {

@@ -17,9 +17,10 @@ pub(crate) struct UncheckpointedRecords {
     records: VecDeque<(i64, u64, i64)>,
     /// Whether the target preserves source timestamps.
     preserves_timestamps: bool,
-    /// Whether both clusters must have the same records. Otherwise retention or compaction may have
-    /// removed some from either.
-    pub(crate) is_exact: bool,
+    /// Whether a record that only the target has is foreign, because the source is not compacted.
+    pub(crate) rejects_extra: bool,
+    /// Whether the target must have every record, because it has no retention or compaction.
+    pub(crate) rejects_missing: bool,
 }
 
 impl UncheckpointedRecords {
@@ -31,7 +32,8 @@ impl UncheckpointedRecords {
             end,
             records: VecDeque::new(),
             preserves_timestamps: with_times,
-            is_exact: false,
+            rejects_extra: false,
+            rejects_missing: false,
         }
     }
 
@@ -74,15 +76,20 @@ impl UncheckpointedRecords {
         Some(self.next - 1)
     }
 
-    /// Whether the target has a different record at this offset. Call in offset order.
+    /// Whether the target should have a record at this offset, but has none.
+    pub(crate) fn lacks(&self, offset: i64) -> bool {
+        self.rejects_missing && self.next_record().is_none_or(|at| at > offset)
+    }
+
+    /// Whether the target has a different record at or before this offset. Call in offset order.
     pub(crate) fn conflicts_with(&mut self, record: &Record) -> bool {
         let passed = self
             .records
             .partition_point(|(offset, ..)| *offset <= record.offset);
         let last = self.records.drain(..passed).next_back();
         match last.filter(|entry| entry.0 == record.offset) {
-            Some(entry) => !self.is_copy_of(record)(&entry) || self.is_exact && passed > 1,
-            None => self.is_exact,
+            Some(entry) => !self.is_copy_of(record)(&entry) || self.rejects_extra && passed > 1,
+            None => self.rejects_extra && passed > 0,
         }
     }
 
@@ -90,7 +97,7 @@ impl UncheckpointedRecords {
     pub(crate) fn discard_below(&mut self, offset: i64) -> bool {
         let passed = self.records.partition_point(|(at, ..)| *at < offset);
         self.records.drain(..passed);
-        self.is_exact && passed > 0
+        self.rejects_extra && passed > 0
     }
 
     /// Returns the target's end offset.
@@ -155,16 +162,18 @@ mod tests {
     #[test]
     fn an_exact_copy_has_no_missing_or_additional_records() {
         let exact = || UncheckpointedRecords {
-            is_exact: true,
+            rejects_extra: true,
+            rejects_missing: true,
             ..written(12, &["c", "d"])
         };
-        for (offset, value, conflicts) in [(11, "b", true), (12, "c", false), (13, "d", true)] {
+        for (offset, value, conflicts) in [(11, "b", false), (12, "c", false), (13, "d", true)] {
             let record = Record {
                 offset,
                 ..record(value, 5)
             };
             assert_eq!(exact().conflicts_with(&record), conflicts, "{offset}");
         }
+        assert!(exact().lacks(11) && !exact().lacks(12));
         assert!(!exact().discard_below(12) && exact().discard_below(13));
     }
 

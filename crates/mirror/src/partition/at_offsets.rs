@@ -174,7 +174,9 @@ impl Partition {
             .as_mut()
             .filter(|written| record.offset < written.end())
         {
-            if written.conflicts_with(record) {
+            if written.lacks(record.offset) {
+                self.halt(Halt::Permanent(format!("the copy has passed offset {}, but lacks its record. It may have been trimmed in the target. Delete the copy and start the mirror again", record.offset)));
+            } else if written.conflicts_with(record) {
                 self.halt_on_foreign_records();
             }
             self.positions.copied(record.offset);
