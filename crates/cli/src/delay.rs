@@ -126,10 +126,17 @@ async fn set_paused(admin: &Admin, topic: &str, is_paused: bool) -> Result<Strin
     admin
         .alter_config(
             &name,
-            &[ConfigChange::set("delivery.paused", is_paused.to_string())], false).await.map_err(|error| match error.reason() {
-Some(Reason::InvalidConfig) => Failure::from(error).next("The target must exist, with enough partitions and no other delay topic that is delivering."),
-_ => error.into(),
-})?;
+            &[ConfigChange::set("delivery.paused", is_paused.to_string())],
+            false,
+        )
+        .await
+        .map_err(|error| match error.reason() {
+            Some(Reason::InvalidConfig) => Failure::from(error).next(
+                "The target must exist, with enough partitions and no other delay topic that \
+                 is delivering.",
+            ),
+            _ => error.into(),
+        })?;
     let began = Instant::now();
     loop {
         let mut partitions = admin

@@ -241,14 +241,20 @@ impl From<ClientError> for Failure {
                 if let Some(reason) = api.reason {
                     failure = failure.next(reason.advice()).reason(reason.as_str());
                 }
-// The message has its own remedy.
-if api.reason == Some(Reason::NotSupported) && api.message.contains("`timberline registry enable") { failure = failure.next("See docs/schema-registry.md."); }
+                // The message has its own remedy.
+                if api.reason == Some(Reason::NotSupported)
+                    && api.message.contains("`timberline registry enable")
+                {
+                    failure = failure.next("See docs/schema-registry.md.");
+                }
                 failure
             }
             ClientError::Transport { address, message } => {
                 let failure = Failure::failed(format!("cannot reach {address}: {message}"));
-                if message.contains("does not serve clients") { return failure.reason(WRONG_PORT); }
-if message.contains(TLS_ONLY) {
+                if message.contains("does not serve clients") {
+                    return failure.reason(WRONG_PORT);
+                }
+                if message.contains(TLS_ONLY) {
                     return failure.next(USE_TLS).reason(TLS_REFUSED);
                 }
                 failure.reason(match message.contains(TLS_FAILED) {
@@ -256,14 +262,16 @@ if message.contains(TLS_ONLY) {
                     false => UNREACHABLE,
                 })
             }
-            ClientError::Timeout { what: description, after } => {
-                Failure::timed_out(format!("{description} got no response within {after:?}"))
-            }
+            ClientError::Timeout {
+                what: description,
+                after,
+            } => Failure::timed_out(format!("{description} got no response within {after:?}")),
             ClientError::DeliveryTimeout {
                 outcome_unknown, ..
             } => {
                 let failure = Failure::timed_out(error.to_string()).next(
-                    "See `timberline cluster health` and `timberline partition list --unhealthy`; then try again, or increase --timeout.",
+                    "See `timberline cluster health` and `timberline partition list --unhealthy`; \
+                     then try again, or increase --timeout.",
                 );
                 if *outcome_unknown {
                     failure.reason(OUTCOME_UNKNOWN)
@@ -274,18 +282,29 @@ if message.contains(TLS_ONLY) {
             ClientError::OutcomeUnknown { .. } => {
                 Failure::failed(error.to_string()).reason(OUTCOME_UNKNOWN)
             }
-            ClientError::InvalidRecord { .. } => Failure::failed(error.to_string()).reason(BAD_INPUT),
-            ClientError::InvalidOption { .. } => Failure::usage(error.to_string()),
-            ClientError::OffsetOutOfRange { log_start, high_watermark, offset, topic, partition } => {
-                Failure::failed(format!(
-                    "offset {offset} of {topic}/{partition} is out of range, there are offsets {log_start} to {high_watermark}"
-                ))
-                .next("Use --from beginning, --from end, or an offset within the range.")
-                .reason(Reason::OffsetOutOfRange.as_str())
+            ClientError::InvalidRecord { .. } => {
+                Failure::failed(error.to_string()).reason(BAD_INPUT)
             }
+            ClientError::InvalidOption { .. } => Failure::usage(error.to_string()),
+            ClientError::OffsetOutOfRange {
+                log_start,
+                high_watermark,
+                offset,
+                topic,
+                partition,
+            } => Failure::failed(format!(
+                "offset {offset} of {topic}/{partition} is out of range, there are offsets \
+                 {log_start} to {high_watermark}"
+            ))
+            .next("Use --from beginning, --from end, or an offset within the range.")
+            .reason(Reason::OffsetOutOfRange.as_str()),
             ClientError::DataDamaged { .. } | ClientError::CorruptBatch { .. } => {
                 Failure::failed(error.to_string())
-                    .next("Skip damaged records with `--skip-damaged`. `timberline verify tier` lists the damage in tiered storage, and `timberline verify log` that on a stopped broker's disk.")
+                    .next(
+                        "Skip damaged records with `--skip-damaged`. `timberline verify tier` \
+                         lists the damage in tiered storage, and `timberline verify log` that on \
+                         a stopped broker's disk.",
+                    )
                     .reason(Reason::DataDamaged.as_str())
             }
             _ => Failure::failed(error.to_string()),

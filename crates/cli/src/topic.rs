@@ -226,7 +226,23 @@ async fn create(args: CreateArgs) -> Result<(), Failure> {
                 }
                 (json!({"name": name}), false)
             }
-            Ok(_) if args.dry_run && names.iter().take_while(|other| *other != name).any(|other| other.replace('.', "_") == name.replace('.', "_")) => return Err(Failure::failed("an earlier name differs from it only by '.' and '_'")), Ok(_) if args.dry_run => (json!({"name": name, "topic_id": null, "partitions": args.partitions, "replication_factor": args.replication_factor, "internal": false}), true), created => (topic_value(&created?), true),
+            Ok(_) if args.dry_run => {
+                let mut earlier = names.iter().take_while(|other| *other != name);
+                if earlier.any(|other| other.replace('.', "_") == name.replace('.', "_")) {
+                    return Err(Failure::failed(
+                        "an earlier name differs from it only by '.' and '_'",
+                    ));
+                }
+                let planned = json!({
+                    "name": name,
+                    "topic_id": null,
+                    "partitions": args.partitions,
+                    "replication_factor": args.replication_factor,
+                    "internal": false,
+                });
+                (planned, true)
+            }
+            created => (topic_value(&created?), true),
         };
         if args.if_not_exists {
             value["created"] = (is_new && !args.dry_run).into();

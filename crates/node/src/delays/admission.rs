@@ -38,10 +38,11 @@ impl Delays {
     pub(crate) fn check_room(&self, partition: &Partition, records: i32) -> Result<(), ApiError> {
         match self.scheduler_of(partition) {
             Some(scheduler) if scheduler.room() < records.into() => {
-                Err(Delays::rejection(format!(
+                let message = format!(
                     "{}/{} has reached its limit of {WAITING_MAX} waiting records; wait for deliveries, or add partitions to the target",
                     scheduler.replica.topic.name, partition.number
-)).with_field("topic"))
+                );
+                Err(Delays::rejection(message).with_field("topic"))
             }
             _ => Ok(()),
         }
