@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use timberline_client::Admin;
 use timberline_kafka::Code;
 use tokio::time::Instant;
 
@@ -102,6 +103,7 @@ pub(crate) async fn from_leader(
                             Err(Error::Rejected { .. }) => partition.source_error = Some(code),
                             start => partition.resume_at_log_start(start?),
                         }
+                        partition.report_notes(target).await;
                     }
                     // Retry in the next pass, possibly with another leader.
                     code => partition.source_error = Some(code),
@@ -115,7 +117,8 @@ pub(crate) async fn from_leader(
 /// Waits for outstanding writes and stores checkpoints.
 pub(crate) async fn checkpoint(
     partitions: &mut BTreeMap<(Arc<str>, i32), Partition>,
-    target: &Target<'_>,
+    admin: &Admin,
+    group: &str,
 ) -> Result<(), Error> {
     let until = Instant::now() + ACK_TIMEOUT;
     for partition in partitions.values_mut() {
@@ -128,7 +131,7 @@ pub(crate) async fn checkpoint(
     let mut due: Vec<_> = due.collect();
     for chunk in due.chunks_mut(CHECKPOINTS_PER_REQUEST) {
         let commits: Vec<_> = chunk.iter().map(|(_, commit, _)| commit.clone()).collect();
-        match commit_each(&target.admin, target.checkpoint_group, &commits).await {
+        match commit_each(admin, group, &commits).await {
             Ok(response) => {
                 for ((partition, _, text), rejection) in chunk.iter_mut().zip(response) {
                     match rejection {

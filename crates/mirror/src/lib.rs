@@ -27,6 +27,7 @@ mod error;
 mod groups;
 mod identity;
 mod labels;
+mod notes;
 mod options;
 mod partition;
 mod plan;
@@ -307,7 +308,7 @@ impl Mirror {
         let view = self.source.fetch_metadata().await?;
         self.sync_topics(&view).await?;
         self.report_notes(report);
-        let target = Target::new(&self.producer, &self.client, &self.checkpoint_group);
+        let admin = self.client.admin();
         let mut leaders: BTreeMap<i32, Vec<&mut Partition>> = BTreeMap::new();
         for partition in self.partitions.values_mut() {
             // The known end offset is stale until the leader is reached.
@@ -317,14 +318,25 @@ impl Mirror {
         }
         let mut connections = self.source.connections(leaders.keys().copied()).await;
         let until = Instant::now() + PASS_DURATION;
-        let copying = leaders.into_iter().filter_map(|(leader, partitions)| {
-            let connection = connections.remove(&leader)?;
-            let until = (until, self.options.until_end);
-            let copied = copy::from_leader(connection, partitions, &target, until, &self.stop);
-            Some(copied)
-        });
+        let (producer, checkpoint_group) = (&self.producer, &self.checkpoint_group);
+        let (until, stop) = ((until, self.options.until_end), &self.stop);
+        let copying = |notes| async {
+            let target = Target {
+                producer,
+                admin: &admin,
+                checkpoint_group,
+                notes,
+            };
+            join_all(leaders.into_iter().filter_map(|(leader, partitions)| {
+                let connection = connections.remove(&leader)?;
+                Some(copy::from_leader(
+                    connection, partitions, &target, until, stop,
+                ))
+            }))
+            .await
+        };
         let mut failed = None;
-        for ended in join_all(copying).await {
+        for ended in notes::while_reporting(copying, |note| report(MirrorEvent::Note(note))).await {
             match ended {
                 Ok(connection) => self.source.return_connection(connection),
                 // Retry this broker's partitions in the next pass. Other brokers are unaffected.
@@ -334,11 +346,10 @@ impl Mirror {
                 Err(error) => failed = Some(error),
             }
         }
-        copy::checkpoint(&mut self.partitions, &target).await?;
+        copy::checkpoint(&mut self.partitions, &admin, &self.checkpoint_group).await?;
         if let Some(error) = failed {
             return Err(error);
         }
-        let admin = self.client.admin();
         let may_be_last = self.stop.load(Ordering::Relaxed)
             || self.options.until_end
                 && self

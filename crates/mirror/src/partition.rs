@@ -14,8 +14,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use futures::FutureExt;
 use timberline_client::{
-    Admin, Client, ConfigChange, Delivery, Error as ClientError, OffsetCommit, Producer,
-    ProducerRecord, Reason, TopicId,
+    Admin, ConfigChange, Delivery, Error as ClientError, OffsetCommit, Producer, ProducerRecord,
+    Reason, TopicId,
 };
 use timberline_kafka::messages::fetch::PartitionData;
 use timberline_record::{BatchBuilder, BatchOptions, Codec, Limits, Record};
@@ -24,6 +24,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::Error;
 use crate::commit::commit;
 use crate::deletion_watch::DeletionWatch;
+use crate::notes::NoteSender;
 use crate::positions::Positions;
 use crate::settings::{MESSAGE_BYTES, largest_message};
 use crate::source::{DecodedBatch, committed};
@@ -54,22 +55,13 @@ const NOTES_MAX: usize = 20;
 /// A timestamp that is ahead by less than this is attributed to the difference between clocks.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 
-/// Handles to the target cluster.
+/// Handles to the target cluster, for one pass.
 pub(crate) struct Target<'a> {
     pub(crate) producer: &'a Producer,
-    pub(crate) admin: Admin,
+    pub(crate) admin: &'a Admin,
     /// The group in which checkpoints are stored.
     pub(crate) checkpoint_group: &'a str,
-}
-
-impl<'a> Target<'a> {
-    pub(crate) fn new(producer: &'a Producer, client: &Client, store: &'a str) -> Target<'a> {
-        Target {
-            producer,
-            admin: client.admin(),
-            checkpoint_group: store,
-        }
-    }
+    pub(crate) notes: NoteSender,
 }
 
 /// Why copying a partition has stopped.
@@ -111,8 +103,10 @@ pub(crate) struct Partition {
     pub(crate) source_error: Option<i16>,
     pub(crate) halted: Option<Halt>,
     has_future_timestamps: bool,
+    /// The notes that are not reported yet.
     notes: Vec<String>,
-    omitted_notes: usize,
+    /// The number of notes in this pass, including reported and omitted ones.
+    note_count: usize,
 }
 
 struct InFlightWrite {
@@ -153,7 +147,7 @@ impl Partition {
             halted: None,
             has_future_timestamps: false,
             notes: Vec::new(),
-            omitted_notes: 0,
+            note_count: 0,
         }
     }
 
@@ -199,16 +193,22 @@ impl Partition {
 
     /// Adds a note for the user.
     pub(crate) fn note(&mut self, message: &str) {
-        match self.notes.len() < NOTES_MAX {
-            true => self
-                .notes
-                .push(format!("{}/{}: {message}", self.topic, self.number)),
-            false => self.omitted_notes += 1,
+        self.note_count += 1;
+        if self.note_count <= NOTES_MAX {
+            self.notes
+                .push(format!("{}/{}: {message}", self.topic, self.number));
         }
     }
 
+    /// Reports the notes at once. This precedes any write or checkpoint that passes over records,
+    /// because a run that resumes after a crash could not tell that they are missing.
+    pub(crate) async fn report_notes(&mut self, target: &Target<'_>) {
+        target.notes.report(std::mem::take(&mut self.notes)).await;
+    }
+
+    /// Returns the remaining notes at the end of a pass.
     pub(crate) fn take_notes(&mut self) -> Vec<String> {
-        let more = std::mem::take(&mut self.omitted_notes);
+        let more = std::mem::take(&mut self.note_count).saturating_sub(NOTES_MAX);
         if more > 0 {
             let label = format!("{}/{}", self.topic, self.number);
             self.notes
@@ -240,6 +240,7 @@ impl Partition {
         for note in self.deletions.check(&self.topic, &data, &self.positions) {
             self.note(&note);
         }
+        self.report_notes(target).await;
         let (high_watermark, parts) = (data.high_watermark, committed(data));
         self.check_timestamps(&parts);
         if self.positions.preserves_offsets {
@@ -458,7 +459,7 @@ impl Partition {
             self.bytes_max = now;
             return Ok(now);
         }
-        let possible = largest_message(&target.admin, &topic, size).await?;
+        let possible = largest_message(target.admin, &topic, size).await?;
         if possible >= size {
             let change = ConfigChange::set(MESSAGE_BYTES, size.to_string());
             target.admin.alter_config(&topic, &[change], false).await?;
@@ -507,11 +508,13 @@ impl Partition {
             return Ok(false);
         }
         self.finish_matching();
+        self.note(reason);
+        self.report_notes(target).await;
         let mut positions = self.positions.clone();
         positions.skip_to(next);
         let text = positions.to_text();
         let checkpoint = self.checkpoint(&positions, &text);
-        match commit(&target.admin, target.checkpoint_group, &[checkpoint]).await {
+        match commit(target.admin, target.checkpoint_group, &[checkpoint]).await {
             Ok(refused) if refused.is_empty() => {}
             Ok(refused) => {
                 tracing::warn!(?refused, "a checkpoint was not stored");
@@ -523,7 +526,6 @@ impl Partition {
         self.stored = (text, Instant::now());
         self.positions = positions;
         self.skipped += count;
-        self.note(reason);
         Ok(true)
     }
 

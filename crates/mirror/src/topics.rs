@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::copy::checkpoint;
 use crate::deletion_watch::{DeletionWatch, tombstone_retention};
 use crate::identity::Comparison;
-use crate::partition::{Halt, NOT_A_COPY, Partition, Target, truncated_message};
+use crate::partition::{Halt, NOT_A_COPY, Partition, truncated_message};
 use crate::plan::partition_count_note;
 use crate::positions::Positions;
 use crate::settings::{self, MESSAGE_BYTES};
@@ -106,9 +106,9 @@ impl Mirror {
             let advice = self.offsets_advice(view);
             self.notes.extend(advice);
         }
-        let target = Target::new(&self.producer, &self.client, &self.checkpoint_group);
+        let admin = self.client.admin();
         match is_any_new {
-            true => checkpoint(&mut self.partitions, &target).await,
+            true => checkpoint(&mut self.partitions, &admin, &self.checkpoint_group).await,
             false => Ok(()),
         }
     }

@@ -2,6 +2,7 @@
 
 
 import json
+import random
 
 import pytest
 
@@ -281,3 +282,22 @@ def test_a_cancelled_record_in_the_copy_does_not_replace_a_real_one(start):
     result = target.run(*mirror)
     assert result.returncode == 1
     assert " 0 records copied" in result.stdout
+
+
+@pytest.mark.parametrize("cause", ["deleted", "oversized"])
+def test_a_mirror_reports_a_missing_record_before_it_writes_the_gap(start, tmp_path, cause):
+    source, target = start(), start(1, {"limits.message_bytes_max": "2MiB"})
+    source.create_topic("t", 1, {"max.message.bytes": 3_000_000})
+    source.post("t", {"value": "first"})
+    mirror, log = ["mirror", "--from", source.addresses(KAFKA)], tmp_path / "mirror.log"
+    target.command(*mirror, "--until-end")
+    source.post("t", {"value": "small" if cause == "deleted" else random.Random(1).randbytes(1_300_000).hex()})
+    source.post("t", {"value": "last"})
+    if cause == "deleted":
+        source.command("topic", "trim", "t", "--before", 2, "--yes")
+    with spawn([target.binary, *mirror, "--bootstrap", target.addresses(GRPC)], log, {}) as killed:
+        try:
+            target.await_values("t", "first", "last")
+        finally:
+            killed.kill()
+    assert {"deleted": "offsets 1 to 1 were deleted", "oversized": "offset 1 is not copied"}[cause] in log.read_text()

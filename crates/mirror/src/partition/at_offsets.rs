@@ -156,6 +156,7 @@ impl Partition {
         self.positions.target = next;
         self.uncheckpointed.take_if(|written| written.end() <= next);
         if self.halted.is_none() {
+            self.report_notes(target).await;
             self.send_batches(batches, target).await;
         } else {
             self.copied = copied_before;
