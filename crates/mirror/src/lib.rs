@@ -135,6 +135,8 @@ pub struct Mirror {
     /// Whether the mirror has reported that target offsets differ from source offsets.
     reported_offset_shift: bool,
     reported_offset_advice: bool,
+    /// The notes on delay topics that the selection separates from their targets.
+    reported_omissions: BTreeSet<String>,
     /// Whether new copies preserve offsets, which depends on the target's feature level.
     preserves_offsets: bool,
     notes: Vec<String>,
@@ -198,6 +200,7 @@ impl Mirror {
             differences: settings::Differences::default(),
             reported_offset_shift: false,
             reported_offset_advice: false,
+            reported_omissions: BTreeSet::new(),
             preserves_offsets: target_cluster.feature_level >= COMPACTION_LEVEL,
             notes: Vec::new(),
             problems: BTreeSet::new(),
@@ -356,6 +359,9 @@ impl Mirror {
                     .partitions
                     .values()
                     .all(|at| at.is_done() || at.halted.is_some());
+        if may_be_last {
+            self.sync_final_settings(&view).await?;
+        }
         let mut groups = self
             .groups
             .sync_offsets(&mut self.source, &self.partitions, &admin, may_be_last)

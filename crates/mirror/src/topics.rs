@@ -44,8 +44,7 @@ impl Mirror {
     pub(crate) async fn sync_topics(&mut self, view: &SourceMetadata) -> Result<(), Error> {
         if !self.startup_checks_done {
             self.check_requested_topics(view)?;
-            let omitted = self.omitted_delays(view).await?;
-            self.notes.extend(omitted);
+            self.note_omitted_delays(view).await?;
             self.await_stable_ends(&self.recently_copied().await?)
                 .await?;
             let deleted = self.deleted_topics(view).await?;
@@ -91,13 +90,7 @@ impl Mirror {
                 };
             }
         }
-        // A later run would not apply the last changes.
-        let is_stopping = self.stop.load(std::sync::atomic::Ordering::Relaxed);
-        if is_stopping {
-            let omitted = self.omitted_delays(view).await?;
-            self.notes.extend(omitted);
-        }
-        if is_stopping || self.settings_fetched_at.elapsed() >= SETTINGS_INTERVAL {
+        if self.settings_fetched_at.elapsed() >= SETTINGS_INTERVAL {
             self.sync_settings(view).await?;
             self.settings_fetched_at = Instant::now();
         }
@@ -111,6 +104,22 @@ impl Mirror {
             true => checkpoint(&mut self.partitions, &admin, &self.checkpoint_group).await,
             false => Ok(()),
         }
+    }
+
+    /// Applies the last changes of the source's settings, which a later run would not apply.
+    pub(crate) async fn sync_final_settings(&mut self, view: &SourceMetadata) -> Result<(), Error> {
+        self.note_omitted_delays(view).await?;
+        self.sync_settings(view).await?;
+        self.notes.extend(self.differences.take());
+        Ok(())
+    }
+
+    async fn note_omitted_delays(&mut self, view: &SourceMetadata) -> Result<(), Error> {
+        let omitted = BTreeSet::from_iter(self.omitted_delays(view).await?);
+        self.notes
+            .extend(omitted.difference(&self.reported_omissions).cloned());
+        self.reported_omissions = omitted;
+        Ok(())
     }
 
     /// Applies source settings that changed since the last check.

@@ -301,3 +301,19 @@ def test_a_mirror_reports_a_missing_record_before_it_writes_the_gap(start, tmp_p
         finally:
             killed.kill()
     assert {"deleted": "offsets 1 to 1 were deleted", "oversized": "offset 1 is not copied"}[cause] in log.read_text()
+
+
+def test_a_mirror_that_reaches_the_end_copies_the_last_settings(start, tmp_path):
+    source, target = start(), start()
+    source.create_topic("t", 1, {"delivery.delay.ms": DAY_MS})
+    source.post("t", {"value": "withheld"})
+    command = [target.binary, "mirror", "--from", source.addresses(KAFKA), "--until-end", "--bootstrap", target.addresses(GRPC)]
+    log = tmp_path / "mirror.log"
+    with spawn(command, log, {}) as mirror:
+        try:
+            wait_for("the copy", lambda: target.api("GET /topics"))
+            source.command("topic", "config", "t", "--set", "delivery.delay.ms=1")
+            assert mirror.wait(50) == 0, log.read_text()
+        finally:
+            mirror.kill()
+    assert target.query("delay", "show", "t")["delay_ms"] == 1
