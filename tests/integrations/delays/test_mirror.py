@@ -317,3 +317,17 @@ def test_a_mirror_that_reaches_the_end_copies_the_last_settings(start, tmp_path)
         finally:
             mirror.kill()
     assert target.query("delay", "show", "t")["delay_ms"] == 1
+
+
+def test_old_timestamps_do_not_excuse_a_trim_of_a_topic_with_a_delay(start):
+    source, target = start(), start()
+    source.create_topic("t", 1, {"delivery.delay.ms": 1})
+    source.post("t", {"value": "v", "timestamp_ms": now_ms() - 30 * DAY_MS})
+    mirror = ["mirror", "--from", source.addresses(KAFKA)]
+    target.command(*mirror, "--until-end")
+    source.command("topic", "trim", "t", "--all", "--yes")
+    result = target.run(*mirror, "--verify")
+    assert result.returncode == 3
+    assert "trim it to offset 1" in result.stdout + result.stderr
+    target.command("topic", "trim", "t", "--partition", 0, "--before", 1, "--yes")
+    target.command(*mirror, "--verify")

@@ -211,9 +211,14 @@ impl Mirror {
         let is_compacted = tombstone_retention(settings).is_some();
         // Compaction moves the start past superseded records. The keys show what is missing.
         let starts = describe("start", source.start, target.start).filter(|_| !is_compacted);
-        let of_source = Retention::of(|key| {
-            (settings.iter().find(|item| item.key == key)).map(|item| &item.value)
-        });
+        // A delay topic deletes only delivered records; see `Deleted::delivered_below`. With a delay
+        // by topic, retention counts from the append, which the timestamps do not show.
+        let of_source = match has_delays(settings) {
+            true => Retention::default(),
+            false => Retention::of(|key| {
+                (settings.iter().find(|item| item.key == key)).map(|item| &item.value)
+            }),
+        };
         let copy_start = match mapping {
             Some(mapping) => {
                 let candidates = mapping.source_offsets_of(target.start);
@@ -242,11 +247,7 @@ impl Mirror {
             let kept = kept.min(whole);
             size = Some(size.map_or(kept, |size| size.min(kept)));
         }
-        // With a delay, retention counts from the append, which is later in the copy.
-        let of_copy = Some(of_source)
-            .filter(|_| !has_delays(settings))
-            .unwrap_or_default();
-        let only_in_source = of_copy.before(copy_start, size);
+        let only_in_source = of_source.before(copy_start, size);
         let source_start = mapping.map_or(source.start, |at| at.target_offset_of(source.start));
         let mut only_in_target = of_source.before(source_start, None);
         if is_delay_topic(settings) && source_start > target.start {
@@ -278,6 +279,8 @@ impl Mirror {
             let has_extra = deleted.has_others && *cluster == *"source";
             if has_extra && is_delay_topic(settings) {
                 run.result.notes.push(format!("{topic}/{number}: the copy may deliver records that were cancelled in the source; trim it to offset {source_start}"));
+            } else if has_extra && has_delays(settings) {
+                run.result.notes.push(format!("{topic}/{number}: the copy may deliver records that retention or a trim has deleted in the source; trim it to offset {source_start}"));
             } else if has_extra && !is_compacted {
                 run.result.notes.push(format!(
                     "{topic}/{number}: the source has deleted records that the target still has, by a trim, under an earlier retention limit or with an earlier topic of this name. They count as differences, but do not show that the copy is damaged"

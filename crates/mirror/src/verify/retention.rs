@@ -2,8 +2,6 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::settings::TARGET;
-
 /// What a topic's retention may delete.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Retention {
@@ -15,19 +13,14 @@ pub(super) struct Retention {
 impl Retention {
     /// Reads a topic's settings through `value`.
     pub(super) fn of<'a>(value: impl Fn(&str) -> Option<&'a String>) -> Retention {
-        // A delay topic deletes only delivered records; see `Deleted::delivered_below`.
-        if value(TARGET).is_some_and(|name| !name.is_empty())
-            || !value("cleanup.policy").is_some_and(|policy| policy.contains("delete"))
-        {
+        if !value("cleanup.policy").is_some_and(|policy| policy.contains("delete")) {
             return Retention::default();
         }
         let limit = |key| value(key)?.parse::<u64>().ok();
-        let delay_ms = limit("delivery.delay.ms").unwrap_or(0);
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let now_ms = now.unwrap_or_default().as_millis() as i64;
         Retention {
-            expired_before_ms: limit("retention.ms")
-                .map(|ms| now_ms.saturating_sub_unsigned(ms.saturating_add(delay_ms))),
+            expired_before_ms: limit("retention.ms").map(|ms| now_ms.saturating_sub_unsigned(ms)),
             bytes_max: limit("retention.bytes"),
         }
     }
