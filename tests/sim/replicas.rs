@@ -575,7 +575,9 @@ impl World {
             | Rejection::Poisoned(_)
             | Rejection::NoSuccessor => Ok(()),
             Rejection::Loading => Err(format!("n{node} claims to be restored")),
-            Rejection::TimeUnknown => Err(format!("n{node} claims to have a delay")),
+            Rejection::TimeUnknown | Rejection::RoomUnknown => {
+                Err(format!("n{node} claims to have a delay"))
+            }
             Rejection::Group(reason) => self.rejected(broker, node, reason),
             Rejection::Sequence(header, check) => {
                 let now = self.now;

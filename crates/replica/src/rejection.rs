@@ -50,6 +50,8 @@ pub enum Rejection {
     Loading,
     /// The topic's delay would count from an append time that may be wrong.
     TimeUnknown,
+    /// The leader of a delay topic has yet to count its waiting records.
+    RoomUnknown,
     /// The batch is invalid.
     Record(timberline_record::Error),
     /// The Raft group rejected the proposal.
@@ -90,7 +92,7 @@ impl Rejection {
         match self {
             Rejection::NotLeader(_) | Rejection::Early { .. } | Rejection::Group(_) => true,
             Rejection::Released | Rejection::Poisoned(_) | Rejection::Stopping => true,
-            Rejection::Loading | Rejection::TimeUnknown => true,
+            Rejection::Loading | Rejection::TimeUnknown | Rejection::RoomUnknown => true,
             Rejection::Transaction(_, TransactionFault::Outside) => false,
             Rejection::Transaction(..) => true,
             Rejection::Sequence(..) | Rejection::Record(_) => false,

@@ -97,6 +97,17 @@ def test_a_full_partition_rejects_records(cluster):
     assert "limit of 1000000" in cluster.post("t", {"delay": "1h"}, status=422)["message"]
     assert send(producer(cluster), "t-delayed", "more")[0].code() == KafkaError.INVALID_RECORD
 
+    client = producer(cluster, reconnect_backoff_max_ms=100)
+    cluster.kill(1)
+    cluster.launch(1)
+    assert send(client, "t-delayed", "while the leader counts")[0].code() == KafkaError.INVALID_RECORD
+
+    cluster.command("topic", "config", "t-delayed", "--reset", "delivery.target")
+    assert not any(send(client, "t-delayed", *[""] * 60_000, headers=after(DAY_MS)))
+    cluster.command("topic", "config", "t-delayed", "--set", "delivery.target=t")
+    wait_for("the warning", lambda: "are not scheduled" in cluster.command("delay", "show", "t"), 60)
+    assert cluster.api("GET /topics/t/delays")["waiting"] is None
+
 
 def test_keys_keep_their_partitions_when_the_target_grows(cluster):
     cluster.with_delays("t")

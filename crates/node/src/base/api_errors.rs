@@ -160,6 +160,12 @@ pub(crate) fn time_unknown() -> ApiError {
     ApiError::new(Reason::NoLeader, message).with_retry_after(RETRY_AFTER_TRANSFER)
 }
 
+/// `NO_LEADER` for a delay topic that may be full, so that clients retry.
+pub(crate) fn room_unknown() -> ApiError {
+    let message = "the partition's leader is still counting its waiting records";
+    ApiError::new(Reason::NoLeader, message).with_retry_after(RETRY_AFTER_TRANSFER)
+}
+
 /// `PRODUCER_FENCED` for a producer of the cluster that was restored.
 pub(crate) fn fenced_by_restore(producer: i64) -> ApiError {
     let message = "the cluster was restored since this producer started; restart the producer";

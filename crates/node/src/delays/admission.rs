@@ -12,19 +12,18 @@ use super::scheduler::Scheduler;
 use crate::replication::partition::{Partition, TopicHandle};
 
 impl Scheduler {
-    /// The number of records that the partition still accepts. Offsets that are not indexed count.
+    /// A lower bound on the records that the partition still accepts: each offset that is not
+    /// indexed may be a waiting record.
     pub(super) fn room(&self) -> i64 {
-        let (end, schedule) = (
-            self.replica.partition.log.segments().end_offset(),
-            self.schedule.lock(),
-        );
-        let unindexed = if self.is_loaded() {
-            (end - schedule.end()).max(0)
-        } else {
-            0
-        };
-        WAITING_MAX as i64 - schedule.count() as i64 - unindexed
+        let schedule = self.schedule.lock();
+        room_from(&self.replica.partition, schedule.end()) - schedule.count() as i64
     }
+}
+
+/// The room that remains if all records from this offset are waiting.
+fn room_from(partition: &Partition, offset: i64) -> i64 {
+    let start = offset.max(partition.ends().log_start);
+    WAITING_MAX as i64 - (partition.log.segments().end_offset() - start).max(0)
 }
 
 impl Delays {
@@ -33,11 +32,20 @@ impl Delays {
         ApiError::invalid("records", message).with_detail(detail::MALFORMED, true)
     }
 
+    /// Whether these records may exceed the limit, also if the leader is still counting.
+    pub(crate) fn may_lack_room(&self, partition: &Partition, records: i32) -> bool {
+        let room = match self.scheduler_of(partition) {
+            Some(scheduler) => scheduler.room(),
+            None => room_from(partition, 0),
+        };
+        room < records.into()
+    }
+
     /// # Errors
-    /// `INVALID_ARGUMENT` if the partition cannot take this many more records.
+    /// `INVALID_ARGUMENT` if the partition is known to have no room for this many records.
     pub(crate) fn check_room(&self, partition: &Partition, records: i32) -> Result<(), ApiError> {
         match self.scheduler_of(partition) {
-            Some(scheduler) if scheduler.room() < records.into() => {
+            Some(scheduler) if scheduler.is_loaded() && scheduler.room() < records.into() => {
                 let message = format!(
                     "{}/{} has reached its limit of {WAITING_MAX} waiting records; wait for deliveries, or add partitions to the target",
                     scheduler.replica.topic.name, partition.number

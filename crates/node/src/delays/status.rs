@@ -59,9 +59,11 @@ impl Scheduler {
             })
         });
         status.overdue_ms = status.next_ms.map_or(0, |ms| (now_ms - ms).max(0));
+        // A topic can have too many records if they were written before it got its target.
+        let has_excess = schedule.is_full() && schedule.end() < ends.stable;
         // The newest records, and those after an open transaction, are not indexed yet.
-        let is_complete =
-            schedule.end() >= ends.high_watermark || !is_blocked && schedule.count() > 0;
+        let is_complete = schedule.end() >= ends.high_watermark
+            || !is_blocked && !has_excess && schedule.count() > 0;
         status.waiting = is_complete.then_some(schedule.count() as i64);
         let overdue = format!("records have been due for {} s", status.overdue_ms / 1000);
         status.problem = match (problem, schedule.last_invalid()) {
@@ -73,6 +75,10 @@ impl Scheduler {
             _ if is_blocked => format!(
                 "an open transaction holds back the records from offset {}",
                 ends.stable
+            ),
+            _ if has_excess => format!(
+                "it exceeds its limit of {WAITING_MAX} waiting records, so those from offset {} are not scheduled until others are delivered or trimmed",
+                schedule.end()
             ),
             _ if room < ROOM_MIN => {
                 format!("it is at or near its limit of {WAITING_MAX} waiting records")

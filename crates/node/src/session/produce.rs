@@ -189,18 +189,24 @@ pub(super) fn submit(
         ReplyTo::Stream(sink, number) => Ticket::for_stream(sink, number, permit, bytes, records),
         ReplyTo::Call(sender) => Ticket::for_call(sender, permit, bytes, records),
     };
+    let config = topic.config.load();
+    // The shard rejects such a batch, so that it also rejects those that are pipelined after it.
+    let may_lack_room = config.delivery.target.is_some()
+        && mode != ProduceMode::AtOriginalOffset
+        && (node.delays).may_lack_room(partition, batch.header().record_count);
     node.replicas.shards.submit(
         partition.replica,
         Work::Batch {
             batch,
             rules: WriteOptions {
-                log_append_time: topic.config.load().log_append_time,
+                log_append_time: config.log_append_time,
                 pipelined: mode == ProduceMode::Pipelined || mode.transaction().is_some(),
                 sequences_span_transactions: matches!(mode, ProduceMode::InTransactionV1(_)),
                 preserve_offset: mode == ProduceMode::AtOriginalOffset,
                 registered: mode.transaction(),
                 is_restored: false,
                 term: None,
+                may_lack_room,
             },
             ticket: ticket.traced(trace),
         },

@@ -26,6 +26,8 @@ pub struct WriteOptions {
     pub is_restored: bool,
     /// The batch is valid only in this term.
     pub term: Option<u64>,
+    /// The batch may exceed a delay topic's limit, so it is accepted only as a duplicate.
+    pub may_lack_room: bool,
 }
 
 impl<O: Host> Replica<O> {
@@ -147,6 +149,9 @@ impl<O: Host> Replica<O> {
                 return Ok(acked);
             }
             rejected => return Err(Rejection::Sequence(Box::new(header), rejected)),
+        }
+        if options.may_lack_room {
+            return Err(Rejection::RoomUnknown);
         }
         if !options.is_restored {
             self.check_transaction(&header, options.registered)?;

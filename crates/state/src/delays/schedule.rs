@@ -132,6 +132,11 @@ impl Schedule {
         self.waiting.len() + self.batch.len()
     }
 
+    /// Whether no more records are indexed until some are delivered.
+    pub fn is_full(&self) -> bool {
+        self.count() >= INDEXED_MAX
+    }
+
     pub fn last_invalid(&self) -> Option<i64> {
         self.last_invalid
     }
@@ -146,7 +151,7 @@ impl Schedule {
         if entry.offset() >= self.end && !entry.is_delivered(&self.progress) {
             if pending.is_some_and(|range| entry.is_in(&range)) {
                 self.batch.push(entry);
-            } else if self.count() >= INDEXED_MAX
+            } else if self.is_full()
                 || self.has_backlog && self.progress.delivered.len() >= RANGES_MAX
             {
                 return false;

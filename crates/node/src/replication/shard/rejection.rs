@@ -26,6 +26,7 @@ pub(super) fn rejection_error(
         }
         Rejection::Loading => api_errors::loading(),
         Rejection::TimeUnknown => api_errors::time_unknown(),
+        Rejection::RoomUnknown => api_errors::room_unknown(),
         Rejection::Record(error) => api_errors::from_record(&error),
         Rejection::Group(ProposalRejection::NotLeader { .. }) => {
             not_leader(Some(partition.leader_state()))
