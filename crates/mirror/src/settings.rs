@@ -103,6 +103,11 @@ pub(crate) fn is_delay_topic(settings: &[Setting]) -> bool {
     value_of(settings, TARGET).is_some_and(|name| !name.is_empty())
 }
 
+/// Whether the settings give a topic its first target, or another one.
+pub(crate) fn sets_target(before: &[Setting], now: &[Setting]) -> bool {
+    is_delay_topic(now) && value_of(before, TARGET) != value_of(now, TARGET)
+}
+
 /// Why a delay topic's records cannot follow those of its predecessor.
 pub(crate) const NEEDS_OFFSETS: &str = "it is a delay topic, and its copy belongs to an earlier topic, or has other offsets. Delete the copy and start the mirror again. If producers or deliveries have started there, exclude the topic instead";
 
@@ -293,7 +298,9 @@ pub(crate) async fn change(
     for item in now {
         let known = before.iter().find(|known| known.key == item.key);
         let counts = item.is_relevant() || known.is_some_and(Setting::is_relevant);
-        if !counts || known.is_some_and(|known| known.value == item.value) {
+        // An existing copy may never have been paused.
+        let is_required = item.key == PAUSED && sets_target(before, now);
+        if !is_required && (!counts || known.is_some_and(|known| known.value == item.value)) {
             continue;
         }
         if item.alters_records() {

@@ -7,7 +7,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::{StreamExt, stream};
 use timberline_client::{
-    Client, CommittedOffset, ConsumerOptions, Position, Reason, TopicDescription, TopicSelection,
+    Admin, Client, CommittedOffset, ConsumerOptions, Position, Reason, TopicDescription,
+    TopicSelection,
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -133,8 +134,9 @@ impl Mirror {
                 Err(Error::Rejected { .. }) => continue,
                 now => now?,
             };
-            let becomes_delay_topic =
-                settings::is_delay_topic(&now) && !settings::is_delay_topic(known);
+            // The source may have become a delay topic while no mirror was running.
+            let becomes_delay_topic = settings::sets_target(known, &now)
+                && (!settings::is_delay_topic(known) || !has_target(&admin, name).await?);
             let keys = (Arc::clone(name), 0)..=(Arc::clone(name), i32::MAX);
             if becomes_delay_topic {
                 let is_renumbered = self
@@ -491,6 +493,17 @@ impl Mirror {
         }
         Ok(())
     }
+}
+
+/// Whether a copy is known to be a delay topic.
+async fn has_target(admin: &Admin, topic: &str) -> Result<bool, Error> {
+    let entries = match admin.describe_config(topic).await {
+        Err(error) if error.is_retriable() => return Err(error.into()),
+        described => described.unwrap_or_default(),
+    };
+    Ok(entries
+        .iter()
+        .any(|entry| entry.key == settings::TARGET && !entry.value.is_empty()))
 }
 
 /// Reads the target's records starting at `from`. Returns `None` on a timeout, such as after losing

@@ -331,3 +331,18 @@ def test_old_timestamps_do_not_excuse_a_trim_of_a_topic_with_a_delay(start):
     assert "trim it to offset 1" in result.stdout + result.stderr
     target.command("topic", "trim", "t", "--partition", 0, "--before", 1, "--yes")
     target.command(*mirror, "--verify")
+
+
+def test_a_copy_that_gets_its_first_target_is_paused(start, tmp_path):
+    source, target = start(), start()
+    source.command("topic", "create", "old", "new", "later", "-p", 1)
+    mirror, log = ["mirror", "--from", source.addresses(KAFKA)], tmp_path / "mirror.log"
+    target.command(*mirror, "--until-end")
+    source.command("topic", "config", "later", "--set", "delivery.target=old")
+    with spawn([target.binary, *mirror, "--bootstrap", target.addresses(GRPC)], log, {}) as running:
+        try:
+            wait_for("the warning", lambda: "the copy is not a delay topic" in log.read_text(), 60)
+            source.command("topic", "config", "later", "--set", "delivery.target=new")
+        finally:
+            running.terminate()
+    assert target.query("delay", "show", "new")["paused"]
