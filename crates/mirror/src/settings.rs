@@ -463,7 +463,12 @@ pub(crate) fn shorter_defaults(source: &[Setting], target: &[ConfigEntry]) -> Ve
         )
     }));
     let limit = |text: &str| text.parse::<u64>().unwrap_or(u64::MAX);
-    let limits = LIMITS.into_iter().filter(|(of, ..)| policy.contains(of));
+    // The default size limit does not apply to delays, and no limit deletes a waiting record.
+    let applies =
+        |key| !is_delay_topic(source) && (key != "retention.bytes" || !has_delays(source));
+    let limits = LIMITS
+        .into_iter()
+        .filter(|(of, key, ..)| policy.contains(of) && applies(*key));
     let notes = limits.filter_map(|(_, key, built_in, remedy)| {
         let entry = target.iter().find(|entry| entry.key == key);
         let default = entry.map_or(built_in, |entry| &entry.default_value);

@@ -346,3 +346,13 @@ def test_a_copy_that_gets_its_first_target_is_paused(start, tmp_path):
         finally:
             running.terminate()
     assert target.query("delay", "show", "new")["paused"]
+
+
+def test_a_default_size_limit_is_no_risk_for_delays(start):
+    source, target = (start(1, {"log.retention_bytes": "2MB"}) for _ in range(2))
+    source.with_delays("t")
+    source.create_topic("fixed", 1, {"delivery.delay.ms": 1})
+    for mode in ("--dry-run", "--until-end", "--verify"):
+        result = target.run("mirror", "--from", source.addresses(KAFKA), mode)
+        assert result.returncode == 0
+        assert "raise log.retention_bytes" not in result.stdout + result.stderr
