@@ -99,6 +99,17 @@ impl Error {
         }
     }
 
+    /// Whether the source's ACLs deny access to a topic.
+    pub(crate) fn is_denial(&self) -> bool {
+        matches!(
+            self,
+            Error::Rejected {
+                code: Some(Code::TopicAuthorizationFailed),
+                ..
+            }
+        )
+    }
+
     /// Whether a retry may succeed.
     pub(crate) fn is_retriable(&self) -> bool {
         match self {

@@ -112,8 +112,12 @@ impl Mirror {
                     self.notes.push(format!("{name}/{number} cannot be copied completely while transaction {id:?} is open"));
                 }
             }
-            self.compare_topic(name, topic, &ranges, &mut resumed)
-                .await?;
+            match self.compare_topic(name, topic, &ranges, &mut resumed).await {
+                Err(error) if error.is_denial() => {
+                    self.notes.push(format!("{name} cannot be copied: {error}"));
+                }
+                compared => compared?,
+            }
 
             let moved = ranges.iter().map(|(number, range)| (*number, range.start));
             self.note_offsets(name, &moved.collect::<Vec<_>>());

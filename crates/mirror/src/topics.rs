@@ -68,7 +68,7 @@ impl Mirror {
             if !is_away {
                 match self.start_topic(name, topic).await {
                     // Topics already being copied are unaffected.
-                    Err(error) if error.is_retriable() => {
+                    Err(error) if error.is_retriable() && !error.is_denial() => {
                         tracing::warn!(%name, %error, "could not start copying a topic; will retry");
                         is_away = true;
                     }
@@ -130,6 +130,11 @@ impl Mirror {
         let admin = self.client.admin();
         for (name, known) in &mut self.settings {
             let now = match self.source.settings(name).await {
+                Err(error) if error.is_denial() => {
+                    let note = format!("changes of its settings are not copied: {error}");
+                    self.differences.add(name, vec![note]);
+                    continue;
+                }
                 // The topic may have been deleted.
                 Err(Error::Rejected { .. }) => continue,
                 now => now?,

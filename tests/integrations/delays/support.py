@@ -1,12 +1,13 @@
 """Brokers with the HTTP API."""
 
 import os
+import subprocess
 import time
 from pathlib import Path
 from typing import Any
 
-from tests.common.brokers import KAFKA
-from tests.common.processes import free_ports, wait_for
+from tests.common.brokers import HTTP, KAFKA
+from tests.common.processes import free_ports, http_get, wait_for
 from tests.integrations.registry.servers import RegistryCluster, call
 
 DAY_MS = 86_400_000
@@ -41,6 +42,18 @@ class ApiCluster(RegistryCluster):
         found, response = call(self.api_port(broker), method, path, body, **headers)
         assert found == status, response
         return response
+
+    def enforce_acls(self, directory: Path) -> Path:
+        """Restarts the only broker with ACLs and optional TLS, and returns its certificate."""
+        self.stop(1)
+        certificate, key = directory / "broker.pem", directory / "broker.key"
+        options = "-x509 -newkey rsa:2048 -nodes -subj /CN=broker -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:false"
+        subprocess.run(["openssl", "req", *options.split(), "-out", certificate, "-keyout", key], check=True)
+        self.settings |= {"tls.certificate_file": certificate, "tls.key_file": key, "tls.kafka": "optional", "tls.client_certificates": "false"}
+        self.settings |= {"access.mode": "enforce", "access.super_users": "admin"}
+        self.launch(1)
+        wait_for("the restart", lambda: self.check_running() or http_get(self.port(1, HTTP), "/readyz"))
+        return certificate
 
     def with_delays(self, topic: str, partitions: int = 1, config: dict[str, object] | None = None) -> None:
         self.create_topic(topic, partitions, config or {})

@@ -137,14 +137,7 @@ def test_logins_and_acls_apply(cluster, tmp_path):
     for user, topics in {"both": ["t", "t-delayed"], "target": ["t"], "source": ["t-delayed"]}.items():
         cluster.run("user", "create", user, "--password-stdin", stdin="pencil")
         cluster.command("acl", "add", user, "write", *(f"topic:{name}" for name in topics))
-    cluster.stop(1)
-    certificate, key = tmp_path / "broker.pem", tmp_path / "broker.key"
-    options = "-x509 -newkey rsa:2048 -nodes -subj /CN=broker -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:false"
-    subprocess.run(["openssl", "req", *options.split(), "-out", certificate, "-keyout", key], check=True)
-    cluster.settings |= {"tls.certificate_file": certificate, "tls.key_file": key, "tls.kafka": "optional", "tls.client_certificates": "false"}
-    cluster.settings |= {"access.mode": "enforce", "access.super_users": "admin"}
-    cluster.launch(1)
-    wait_for("the restart", lambda: cluster.check_running() or http_get(cluster.port(1, HTTP), "/readyz"))
+    certificate = cluster.enforce_acls(tmp_path)
     cluster.post("t", {}, status=401)
     for user, status in (("both", 200), ("target", 403), ("source", 403)):
         login = {"Authorization": "Basic " + base64.b64encode(f"{user}:pencil".encode()).decode()}

@@ -3,6 +3,7 @@
 
 import json
 import random
+import re
 
 import pytest
 
@@ -356,3 +357,21 @@ def test_a_default_size_limit_is_no_risk_for_delays(start):
         result = target.run("mirror", "--from", source.addresses(KAFKA), mode)
         assert result.returncode == 0
         assert "raise log.retention_bytes" not in result.stdout + result.stderr
+
+
+def test_a_topic_that_the_source_denies_holds_up_no_other(start, tmp_path):
+    source, target = start(), start()
+    source.with_delays("t")
+    source.create_topic("unrelated", 1, {})
+    source.post("unrelated", {"value": "v"})
+    source.run("user", "create", "mirror", "--password-stdin", stdin="pencil")
+    source.command("acl", "add", "mirror", "read", "topic:*")
+    source.command("acl", "add", "mirror", "describe-configs", "topic:t", "topic:unrelated")
+    source.enforce_acls(tmp_path)
+    (tmp_path / "password").write_text("pencil")
+    mirror = ["mirror", "--from", source.addresses(KAFKA), "--from-user", "mirror", "--from-password-file", tmp_path / "password"]
+    assert re.search("t-delayed cannot be copied: .*AuthorizationFailed", target.command(*mirror, "--dry-run"))
+    result = target.run(*mirror, "--until-end")
+    assert result.returncode == 1
+    assert re.search("t-delayed is not copied: .*AuthorizationFailed", result.stderr)
+    assert target.values("unrelated") == ["v"]
