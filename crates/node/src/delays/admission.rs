@@ -12,18 +12,20 @@ use super::scheduler::Scheduler;
 use crate::replication::partition::{Partition, TopicHandle};
 
 impl Scheduler {
-    /// A lower bound on the records that the partition still accepts: each offset that is not
-    /// indexed may be a waiting record.
-    pub(super) fn room(&self) -> i64 {
-        let schedule = self.schedule.lock();
-        room_from(&self.replica.partition, schedule.end()) - schedule.count() as i64
+    /// The end offset up to which the partition cannot be full, even if each offset that is not
+    /// indexed has a waiting record.
+    fn end_offset_max(&self) -> i64 {
+        let (log_start, schedule) = (
+            self.replica.partition.ends().log_start,
+            self.schedule.lock(),
+        );
+        schedule.end().max(log_start) + WAITING_MAX as i64 - schedule.count() as i64
     }
-}
 
-/// The room that remains if all records from this offset are waiting.
-fn room_from(partition: &Partition, offset: i64) -> i64 {
-    let start = offset.max(partition.ends().log_start);
-    WAITING_MAX as i64 - (partition.log.segments().end_offset() - start).max(0)
+    /// A lower bound on the records that the partition still accepts.
+    pub(super) fn room(&self) -> i64 {
+        self.end_offset_max() - self.replica.partition.log.segments().end_offset()
+    }
 }
 
 impl Delays {
@@ -32,13 +34,12 @@ impl Delays {
         ApiError::invalid("records", message).with_detail(detail::MALFORMED, true)
     }
 
-    /// Whether these records may exceed the limit, also if the leader is still counting.
-    pub(crate) fn may_lack_room(&self, partition: &Partition, records: i32) -> bool {
-        let room = match self.scheduler_of(partition) {
-            Some(scheduler) => scheduler.room(),
-            None => room_from(partition, 0),
-        };
-        room < records.into()
+    /// The end offset that a batch must not pass, also if the leader is still counting.
+    pub(crate) fn end_offset_max(&self, partition: &Partition) -> i64 {
+        match self.scheduler_of(partition) {
+            Some(scheduler) => scheduler.end_offset_max(),
+            None => partition.ends().log_start + WAITING_MAX as i64,
+        }
     }
 
     /// # Errors

@@ -190,10 +190,9 @@ pub(super) fn submit(
         ReplyTo::Call(sender) => Ticket::for_call(sender, permit, bytes, records),
     };
     let config = topic.config.load();
-    // The shard rejects such a batch, so that it also rejects those that are pipelined after it.
-    let may_lack_room = config.delivery.target.is_some()
-        && mode != ProduceMode::AtOriginalOffset
-        && (node.delays).may_lack_room(partition, batch.header().record_count);
+    // Only the shard can count the batches that are queued before this one.
+    let is_limited = config.delivery.target.is_some() && mode != ProduceMode::AtOriginalOffset;
+    let end_offset_max = is_limited.then(|| node.delays.end_offset_max(partition));
     node.replicas.shards.submit(
         partition.replica,
         Work::Batch {
@@ -206,7 +205,7 @@ pub(super) fn submit(
                 registered: mode.transaction(),
                 is_restored: false,
                 term: None,
-                may_lack_room,
+                end_offset_max,
             },
             ticket: ticket.traced(trace),
         },

@@ -26,8 +26,8 @@ pub struct WriteOptions {
     pub is_restored: bool,
     /// The batch is valid only in this term.
     pub term: Option<u64>,
-    /// The batch may exceed a delay topic's limit, so it is accepted only as a duplicate.
-    pub may_lack_room: bool,
+    /// Beyond this end offset, a delay topic may exceed its limit of waiting records.
+    pub end_offset_max: Option<i64>,
 }
 
 impl<O: Host> Replica<O> {
@@ -150,7 +150,8 @@ impl<O: Host> Replica<O> {
             }
             rejected => return Err(Rejection::Sequence(Box::new(header), rejected)),
         }
-        if options.may_lack_room {
+        let exceeds = |max| log.segments().end_offset() + i64::from(header.record_count) > max;
+        if options.end_offset_max.is_some_and(exceeds) {
             return Err(Rejection::RoomUnknown);
         }
         if !options.is_restored {

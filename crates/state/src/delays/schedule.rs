@@ -33,7 +33,7 @@ timberline_record::injected_bugs! {
 pub const WAITING_MAX: usize = 1_000_000;
 /// A batch ends once it has this size.
 pub const BATCH_BYTES: usize = 512 << 10;
-/// Leaves room for the batches that were in flight when the limit was reached.
+/// The index has this many entries at most, also for a topic that got its target later.
 const INDEXED_MAX: usize = 1 << 20;
 /// With this many ranges, the due records are delivered before more are indexed.
 const RANGES_MAX: usize = 32;
