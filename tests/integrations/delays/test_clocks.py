@@ -1,5 +1,6 @@
-"""Delays while one of three brokers has a wrong clock."""
+"""Delays while brokers have wrong clocks."""
 
+import subprocess
 import time
 from pathlib import Path
 
@@ -72,3 +73,37 @@ def test_an_election_under_a_fast_clock_does_not_date_later_records(start):
     cluster.launch(2)
     cluster.run("produce", "t", stdin="job")
     wait_for("the job to age", lambda: cluster.query("queue", "describe", "t")["partitions"][0]["oldest_ms"], 30)
+
+
+def test_a_majority_of_only_the_seeds_delivers_nothing(start):
+    cluster = start(3)
+    cluster.with_delays("t")
+    # Port ranges are 50 apart, which leaves room for two more brokers.
+    for joining in (4, 5):
+        cluster.launch(joining)
+        wait_for("the registration", lambda count=joining: len(cluster.query("cluster", "brokers")) == count, 60)
+        cluster.stop(joining)
+    cluster.post("t", {"value": "distant", "delay": "30m"})
+    restart(cluster, 2, "+1h")
+    restart_as_leader(cluster, "+1h", "t-delayed")
+    wait_for("the warning", lambda: "do not agree" in cluster.command("delay", "show", "t") or cluster.values("t"), 30)
+    assert cluster.values("t") == []
+
+
+def test_the_only_remaining_broker_delivers_after_an_unclean_recovery(start):
+    cluster = start(3)
+    cluster.with_delays("t")
+    cluster.command("delay", "pause", "t")
+    cluster.post("t", {"value": "due", "delay": "1ms"})
+    wait_for("the replicas", lambda: cluster.run("cluster", "health").returncode == 0)
+    cluster.kill(2, 3)
+    cluster.stop(1)
+    subprocess.run([cluster.binary, "cluster", "force-recover", "--data-dir", cluster.data_dir(1), "--lost", "2,3", "--yes"], check=True)
+    cluster.launch(1)
+    wait_for("the partitions", lambda: cluster.run("partition", "force-recover", "--all", "--yes").returncode == 0, 60)
+    for lost in (2, 3):
+        cluster.run("broker", "decommission", lost, "--request-timeout", "4s")
+        cluster.run("broker", "decommission", lost, "--remove", "--request-timeout", "4s")
+    assert len(cluster.query("cluster", "brokers")) == 1
+    cluster.command("delay", "resume", "t")
+    cluster.await_values("t", "due")

@@ -1,5 +1,6 @@
 //! Polls other brokers' clocks, using a request that every version supports.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 use timberline_storage::Ages;
 
-use crate::base::clock::Clock;
+use crate::base::clock::{Clock, ClusterSize};
 use crate::base::config::BrokerConfig;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::tasks::Task;
@@ -33,7 +34,7 @@ pub(crate) async fn poll_seeds(clock: &Clock, peers: &Peers, seeds: &[String], m
         .iter()
         .map(|seed| poll_peer(clock, me, peers.status(seed, pb::StatusRequest::default())));
     futures::future::join_all(requests).await;
-    clock.update(seeds.len().max(2));
+    clock.update(ClusterSize::AtLeast(seeds.len().max(2)));
 }
 
 /// Updates the cluster time until the broker drains.
@@ -54,11 +55,9 @@ pub(crate) async fn run(
         if !settled || iteration.is_multiple_of(UPDATES_PER_POLL) {
             poll_peers(&replicas.clock, &replicas.topology).await;
         }
-        // During bootstrap, brokers register one at a time.
-        let brokers = replicas.topology.brokers().len();
         settled = replicas
             .clock
-            .update(brokers.max(config.cluster.seeds.0.len()));
+            .update(cluster_size(&replicas, config.cluster.seeds.0.len()));
         let ages = replicas.clock.ages();
         if iteration.is_multiple_of(save_every) || ages.since_ms != saved.since_ms {
             saved = ages;
@@ -70,6 +69,17 @@ pub(crate) async fn run(
             () = &mut draining => return,
         }
     }
+}
+
+fn cluster_size(replicas: &LocalReplicas, seeds: usize) -> ClusterSize {
+    let registered = replicas.topology.brokers();
+    // A broker that finds itself in the metadata also finds those that joined before it.
+    if seeds > 0 && !registered.contains_key(&replicas.topology.me()) {
+        return ClusterSize::AtLeast(registered.len().max(seeds));
+    }
+    // During bootstrap, the voters register one at a time.
+    let voters = replicas.metadata.voters().into_iter().flatten();
+    ClusterSize::Known(BTreeSet::from_iter(voters.chain(registered.keys().copied())).len())
 }
 
 async fn poll_peers(clock: &Clock, topology: &Topology) {

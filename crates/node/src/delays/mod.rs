@@ -35,7 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const TICK: Duration = Duration::from_secs(1);
 /// An election can delay deliveries for this long.
 const PROBLEM_TOLERANCE: Duration = Duration::from_secs(5);
-const NO_AGREED_TIME: &str = "the brokers' clocks do not agree on the time";
+const NO_AGREED_TIME: &str =
+    "the brokers' clocks do not agree on the time, or too few brokers respond";
 
 pub(crate) struct Delays {
     host: Arc<Host>,

@@ -58,6 +58,8 @@ pub(crate) struct AgreedTime {
     offset_ms: i64,
     /// Whether a majority of the brokers has agreed on the time.
     has_majority: bool,
+    /// Whether that majority may be one of only a part of the cluster.
+    is_provisional: bool,
     /// Whether a majority that includes other brokers has agreed on the time.
     compared: bool,
     updated_ms: i64,
@@ -82,6 +84,7 @@ impl AgreedTime {
         AgreedTime {
             offset_ms,
             has_majority: false,
+            is_provisional: false,
             compared: false,
             updated_ms: steady_ms,
             jump: None,
@@ -101,7 +104,18 @@ impl AgreedTime {
 
     /// Whether a majority of the brokers has agreed on the time.
     pub(crate) fn has_majority(&self) -> bool {
-        self.has_majority
+        self.has_majority && !self.is_provisional
+    }
+
+    /// Notes that the last readings may have understated the number of brokers. Their time is used
+    /// until the next majority replaces it, but does not count as agreed.
+    pub(crate) fn mark_provisional(&mut self) {
+        self.is_provisional = self.has_majority;
+    }
+
+    /// How far the clocks have jumped ahead, while the cluster time has not followed yet.
+    pub(crate) fn pending_jump_ms(&self) -> Option<i64> {
+        self.jump.map(|(to_ms, _)| to_ms - self.offset_ms)
     }
 
     /// How far the local clock is ahead of the cluster time. If the brokers do not agree, the
@@ -134,7 +148,7 @@ impl AgreedTime {
         offsets.push(own_ms);
         offsets.sort_unstable();
         let agreed = majority(&offsets, readings.brokers);
-        let first = agreed.is_some() && !self.has_majority;
+        let first = agreed.is_some() && !self.has_majority();
         let first_compared = agreed.is_some() && offsets.len() > 1 && !self.compared;
         let change = match agreed {
             Some(agreed_ms) if first || first_compared => {
@@ -145,6 +159,7 @@ impl AgreedTime {
             None => self.follow(own_ms, readings.steady_ms, elapsed_ms),
         };
         self.has_majority |= agreed.is_some();
+        self.is_provisional &= agreed.is_none();
         self.compared |= first_compared;
         // While the clocks disagree, use the earliest.
         let ages_ms = match self.has_majority {
@@ -277,6 +292,23 @@ mod tests {
             let ages = self.agreed.ages(self.steady_ms);
             ages.is_over(ORIGIN_MS + stamped, retention_ms as u64)
         }
+    }
+
+    #[test]
+    fn a_majority_of_the_seeds_yields_to_that_of_the_cluster() {
+        let mut world = World::new(HOUR, 3, None);
+        world.others = vec![HOUR, 0];
+        world.run(SECOND);
+        world.agreed.mark_provisional();
+        world.brokers = 5;
+        world.run(10 * MINUTE);
+        assert_eq!(
+            (world.agreed.has_majority(), world.error_ms()),
+            (false, HOUR)
+        );
+        world.others.extend([0, 0]);
+        world.run(SECOND);
+        assert_eq!((world.agreed.has_majority(), world.error_ms()), (true, 0));
     }
 
     #[test]

@@ -90,6 +90,16 @@ impl Comparison {
         self.agreed.has_majority()
     }
 
+    /// See [`AgreedTime::mark_provisional`].
+    pub(super) fn mark_provisional(&mut self) {
+        self.agreed.mark_provisional();
+    }
+
+    /// See [`AgreedTime::pending_jump_ms`].
+    pub(super) fn pending_jump_ms(&self) -> Option<i64> {
+        self.agreed.pending_jump_ms()
+    }
+
     /// How far the local clock is ahead of the agreed time.
     pub(super) fn skew_ms(&self) -> i64 {
         self.agreed.skew_ms()

@@ -48,6 +48,14 @@ struct ClockState {
     skew_logged: bool,
 }
 
+/// The number of brokers whose majority determines the time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ClusterSize {
+    Known(usize),
+    /// Only the seeds are known.
+    AtLeast(usize),
+}
+
 impl Clock {
     /// Starts from the host's clock and the times stored in the data directory.
     pub(crate) fn new(store: &Store, logs: &[Arc<RaftLog>]) -> Clock {
@@ -143,9 +151,8 @@ impl Clock {
             .record_peer_time(broker, wall_ms, requested_ms, responded_ms);
     }
 
-    /// Updates the cluster time. `brokers` is the cluster size. Returns false until a majority has
-    /// agreed.
-    pub(crate) fn update(&self, brokers: usize) -> bool {
+    /// Updates the cluster time. Returns false until a majority has agreed.
+    pub(crate) fn update(&self, size: ClusterSize) -> bool {
         let mut state = self.state.lock();
         let state = &mut *state;
         let own_ms = now_ms();
@@ -153,7 +160,11 @@ impl Clock {
         if own_ms - expected_ms > NEAR_MS {
             self.detect_suspend(state.booted_ms);
         }
+        let (ClusterSize::Known(brokers) | ClusterSize::AtLeast(brokers)) = size;
         let change = state.comparison.update(self.steady_ms(), own_ms, brokers);
+        if matches!(size, ClusterSize::AtLeast(_)) {
+            state.comparison.mark_provisional();
+        }
         self.offset_ms
             .store(state.comparison.offset_ms(), Ordering::Relaxed);
         self.is_agreed
