@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.common.processes import wait_for
+from tests.integrations.delays.support import after
+from tests.integrations.registry.clients import producer, send
 
 FAKETIME = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
 pytestmark = pytest.mark.skipif(not FAKETIME, reason="libfaketime is not installed")
@@ -88,6 +90,22 @@ def test_a_majority_of_only_the_seeds_delivers_nothing(start):
     restart_as_leader(cluster, "+1h", "t-delayed")
     wait_for("the warning", lambda: "do not agree" in cluster.command("delay", "show", "t") or cluster.values("t"), 30)
     assert cluster.values("t") == []
+
+
+def test_nothing_is_early_while_the_cluster_time_has_yet_to_follow_a_correction(start, tmp_path):
+    cluster, offset = start(), tmp_path / "offset"
+    cluster.with_delays("t")
+    offset.write_text("+1h")
+    cluster.kill(1)
+    cluster.variables = {"LD_PRELOAD": str(FAKETIME), "FAKETIME_TIMESTAMP_FILE": str(offset), "FAKETIME_CACHE_DURATION": "1", "DONT_FAKE_MONOTONIC": "1"}
+    cluster.start()
+    cluster.variables = {}
+    offset.with_name("new").write_text("+0")
+    offset.with_name("new").replace(offset)
+    wait_for("the jump", lambda: "the clock jumped" in cluster.log(1).read_text(), 30)
+    assert send(producer(cluster), "t-delayed", "distant", headers=after(1_800_000)) + send(producer(cluster), "t-delayed", "due") == [None, None]
+    cluster.await_values("t", "due")
+    assert "jumped" in cluster.post("t", {"delay": "30m"}, status=503)["message"]
 
 
 def test_the_only_remaining_broker_delivers_after_an_unclean_recovery(start):

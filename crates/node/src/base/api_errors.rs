@@ -156,7 +156,7 @@ pub(crate) fn loading() -> ApiError {
 
 /// `NO_LEADER` for a delayed record, so that clients retry.
 pub(crate) fn time_unknown() -> ApiError {
-    let message = "a delay needs the cluster time, but the brokers' clocks do not agree; see `timberline cluster health`";
+    let message = "a delay needs the cluster time, but the brokers' clocks do not agree or have just jumped, or too few brokers respond; see `timberline cluster health`";
     ApiError::new(Reason::NoLeader, message).with_retry_after(RETRY_AFTER_TRANSFER)
 }
 

@@ -228,7 +228,7 @@ impl Scheduler {
     /// Performs the next step, and returns whether there was one.
     async fn work(&self, may_begin: bool, delivered: &AtomicU64) -> Result<bool, ApiError> {
         let (host, indexed) = (&self.replica.host, self.index().await);
-        let now_ms = host.replicas.clock.agreed_ms();
+        let now_ms = host.replicas.clock.due_ms();
         let step = {
             let mut schedule = self.schedule.lock();
             if let Some(now_ms) =

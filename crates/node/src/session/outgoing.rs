@@ -43,11 +43,11 @@ impl Session {
     /// Checks that a delay can count from [`Session::now_ms`].
     ///
     /// # Errors
-    /// `NO_LEADER` until a majority of the brokers has agreed on the time.
+    /// `NO_LEADER` until a majority of the brokers has agreed on the time, and after a jump that
+    /// only some brokers may have followed.
     pub fn check_time(&self) -> Result<(), ApiError> {
-        self.node
-            .clock
-            .is_agreed()
+        let clock = &self.node.clock;
+        (clock.is_agreed() && clock.pending_jump_ms().is_none())
             .then_some(())
             .ok_or_else(crate::base::api_errors::time_unknown)
     }

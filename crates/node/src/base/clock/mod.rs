@@ -109,6 +109,18 @@ impl Clock {
         })
     }
 
+    /// Like [`Clock::agreed_ms`], but follows a backward jump at once. Producers and restarted
+    /// brokers already count their delays from the new time.
+    pub(crate) fn due_ms(&self) -> Option<i64> {
+        let agreed_ms = self.agreed_ms()?;
+        Some(agreed_ms + self.pending_jump_ms().unwrap_or(0).min(0))
+    }
+
+    /// How far the clocks have jumped ahead, while the cluster time has not followed yet.
+    pub(crate) fn pending_jump_ms(&self) -> Option<i64> {
+        self.state.lock().comparison.pending_jump_ms()
+    }
+
     /// The reference time for computing the age of stored data.
     pub(crate) fn ages(&self) -> Ages {
         self.state.lock().comparison.ages(self.steady_ms())
