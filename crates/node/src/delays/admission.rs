@@ -2,9 +2,10 @@
 
 use timberline_proto::detail;
 use timberline_proto::error::ApiError;
-use timberline_record::Record;
+use timberline_record::{BatchHeader, Record};
 use timberline_state::delays::schedule::WAITING_MAX;
 use timberline_state::delays::time;
+use timberline_storage::SequenceCheck;
 
 use super::Delays;
 use super::log::{RECORD_BYTES_MAX, is_progress, size_of, time_of};
@@ -43,10 +44,22 @@ impl Delays {
     }
 
     /// # Errors
-    /// `INVALID_ARGUMENT` if the partition is known to have no room for this many records.
-    pub(crate) fn check_room(&self, partition: &Partition, records: i32) -> Result<(), ApiError> {
+    /// `INVALID_ARGUMENT` if the partition is known to have no room for this batch, unless it
+    /// already has the batch.
+    pub(crate) fn check_room(
+        &self,
+        partition: &Partition,
+        batch: &BatchHeader,
+    ) -> Result<(), ApiError> {
         match self.scheduler_of(partition) {
-            Some(scheduler) if scheduler.is_loaded() && scheduler.room() < records.into() => {
+            Some(scheduler)
+                if scheduler.is_loaded()
+                    && scheduler.room() < batch.record_count.into()
+                    && !matches!(
+                        partition.log.check_producer(batch),
+                        SequenceCheck::Duplicate { .. }
+                    ) =>
+            {
                 let message = format!(
                     "{}/{} has reached its limit of {WAITING_MAX} waiting records; wait for deliveries, or add partitions to the target",
                     scheduler.replica.topic.name, partition.number

@@ -148,9 +148,7 @@ impl Session {
                 .delays
                 .check_record(topic, &target, (index, &record.map_err(invalid)?))?;
         }
-        self.node
-            .delays
-            .check_room(partition, batch.header().record_count)?;
+        self.node.delays.check_room(partition, batch.header())?;
         Ok(Some(target))
     }
 }

@@ -58,3 +58,25 @@ async fn a_worker_gets_committed_records_at_their_times() {
         job.accept().await.unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stored_request_is_acknowledged_again_without_its_target() {
+    let mut cluster = Cluster::of(1);
+    cluster.start_all().await;
+    let (admin, channel) = (connect(&cluster).await.admin(), cluster.at(1).channel());
+    admin.create_topic(NewTopic::new("t", 1)).await.unwrap();
+    admin.enable_delays("t", None).await.unwrap();
+    let write = |sequence| {
+        put(
+            channel.clone(),
+            once("t-delayed", 0, "v", Some((7, sequence))),
+        )
+    };
+    let offset = until("the write", async || write(0).await.ok()).await;
+    admin.delete_topic("t", false).await.unwrap();
+    assert_eq!(write(0).await.unwrap(), offset);
+    assert_eq!(
+        write(1).await.unwrap_err().reason,
+        Some(Reason::InvalidArgument)
+    );
+}

@@ -12,8 +12,11 @@ use timberline_proto::v1::{
     InitProducerRequest, InitProducerResponse, ProduceOnceRequest, ProduceOnceResponse,
     ProduceOnceResult, ProduceRecord, RecordHeader,
 };
-use timberline_record::{BatchBuilder, BatchOptions, Header, ProducerStamp, partition_of_key};
+use timberline_record::{
+    Batch, BatchBuilder, BatchHeader, BatchOptions, Header, ProducerStamp, partition_of_key,
+};
 use timberline_state::topic::config::TopicConfig;
+use timberline_storage::SequenceCheck;
 use tokio::sync::oneshot;
 
 use crate::base::api_errors;
@@ -78,14 +81,17 @@ pub(super) async fn produce_once(
     }
     let topic = session.topic(Operation::Write, request.topic.as_ref())?;
     check_keys(node, &topic, &request.records)?;
-    let target = session.target_of(&topic)?;
+    let stamp = stamp(&request)?;
+    let target = match is_delayed_duplicate(node, &topic, stamp, &request) {
+        true => None,
+        false => session.target_of(&topic)?,
+    };
     if let Some(target) = &target {
         for indexed in (0..).zip(&request.records) {
             check_delayed(node, &topic, target, indexed)?;
         }
     }
     validate(node, target.as_ref().unwrap_or(&topic), &request.records).await?;
-    let stamp = stamp(&request)?;
     let mut results = vec![ProduceOnceResult::default(); request.records.len()];
     let mut by_partition: BTreeMap<i32, Vec<(usize, ProduceRecord)>> = BTreeMap::new();
     for (at, record) in std::mem::take(&mut request.records).into_iter().enumerate() {
@@ -318,6 +324,35 @@ fn check_keys(node: &Node, topic: &TopicHandle, records: &[ProduceRecord]) -> Re
     }
 }
 
+/// Whether a delay topic has accepted this request before. Its target may have changed since.
+fn is_delayed_duplicate(
+    node: &Node,
+    topic: &TopicHandle,
+    stamp: Option<ProducerStamp>,
+    request: &ProduceOnceRequest,
+) -> bool {
+    let partition = request
+        .partition
+        .filter(|_| topic.config.load().delivery.target.is_some());
+    let (Some(stamp), Some(partition)) = (
+        stamp,
+        partition.and_then(|number| node.replicas.led_partition(topic, number).ok()),
+    ) else {
+        return false;
+    };
+    let header = BatchHeader {
+        producer_id: stamp.id,
+        producer_epoch: stamp.epoch,
+        base_sequence: stamp.base_sequence,
+        record_count: request.records.len() as i32,
+        ..*Batch::empty(0, 0, 0).header()
+    };
+    matches!(
+        partition.log.check_producer(&header),
+        SequenceCheck::Duplicate { .. }
+    )
+}
+
 /// Checks a record for a delay topic.
 pub(in crate::session) fn check_delayed(
     node: &Node,
@@ -387,7 +422,7 @@ impl PartitionWriter<'_> {
         let submitted = built.and_then(|batch| {
             self.node
                 .delays
-                .check_room(self.partition, batch.header().record_count)?;
+                .check_room(self.partition, batch.header())?;
             let response = ReplyTo::Call(sender);
             let batch = (batch, ProduceMode::Sequential);
             submit(
