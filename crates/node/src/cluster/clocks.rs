@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
@@ -18,6 +18,11 @@ use crate::replication::replicas::LocalReplicas;
 
 /// Interval between clock updates.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between the first updates, for which delays wait, and the limit on their number.
+const STARTUP_INTERVAL: Duration = Duration::from_millis(100);
+const STARTUP_UPDATES_MAX: u32 = 30;
+/// How long a starting broker waits for all clocks. The median of only some can be a wrong one.
+const PEERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of clock updates between polls of the peers, once a majority has agreed on the time.
 const UPDATES_PER_POLL: u32 = 10;
 /// Bounds, in seconds, on how often the time is saved; the interval is derived from
@@ -47,44 +52,52 @@ pub(crate) async fn run(
     task.reports_every(UPDATE_INTERVAL);
     let draining = lifecycle.reached(crate::base::lifecycle::Phase::Draining);
     tokio::pin!(draining);
-    let mut settled = false;
+    let (mut settled, mut has_started, mut admitted_at) = (false, false, None);
     let housekeeping_s = config.log.housekeeping_interval.0 / 1000;
     let save_every = housekeeping_s.clamp(SAVE_INTERVAL_MIN, SAVE_INTERVAL_MAX) as u32;
     let mut saved = Ages::default();
     for iteration in 0u32.. {
-        if !settled || iteration.is_multiple_of(UPDATES_PER_POLL) {
-            poll_peers(&replicas.clock, &replicas.topology).await;
+        // Once the broker is admitted, its metadata has been current and lists all brokers.
+        if replicas.metadata.is_admitted() {
+            admitted_at.get_or_insert_with(Instant::now);
         }
-        settled = replicas
-            .clock
-            .update(cluster_size(&replicas, config.cluster.seeds.0.len()));
+        let (brokers, mut readings) = (cluster_size(&replicas), 1);
+        if !settled || iteration.is_multiple_of(UPDATES_PER_POLL) {
+            readings += poll_peers(&replicas.clock, &replicas.topology).await;
+        }
+        has_started |=
+            admitted_at.is_some_and(|at| readings >= brokers || at.elapsed() >= PEERS_TIMEOUT);
+        settled = replicas.clock.update(match has_started {
+            true => ClusterSize::Known(brokers),
+            false => ClusterSize::AtLeast(brokers.max(config.cluster.seeds.0.len())),
+        });
         let ages = replicas.clock.ages();
         if iteration.is_multiple_of(save_every) || ages.since_ms != saved.since_ms {
             saved = ages;
             replicas.store.save_ages(ages);
         }
         task.works();
+        let interval = match has_started || iteration >= STARTUP_UPDATES_MAX {
+            true => UPDATE_INTERVAL,
+            false => STARTUP_INTERVAL,
+        };
         tokio::select! {
-            () = tokio::time::sleep(UPDATE_INTERVAL) => {}
+            () = tokio::time::sleep(interval) => {}
             () = &mut draining => return,
         }
     }
 }
 
-fn cluster_size(replicas: &LocalReplicas, seeds: usize) -> ClusterSize {
-    let registered = replicas.topology.brokers();
-    // A broker that finds itself in the metadata also finds those that joined before it.
-    if seeds > 0 && !registered.contains_key(&replicas.topology.me()) {
-        return ClusterSize::AtLeast(registered.len().max(seeds));
-    }
+fn cluster_size(replicas: &LocalReplicas) -> usize {
     // During bootstrap, the voters register one at a time.
     let voters = replicas.metadata.voters().into_iter().flatten();
-    ClusterSize::Known(BTreeSet::from_iter(voters.chain(registered.keys().copied())).len())
+    BTreeSet::from_iter(voters.chain(replicas.topology.brokers().keys().copied())).len()
 }
 
-async fn poll_peers(clock: &Clock, topology: &Topology) {
+/// Returns the number of brokers that have responded.
+async fn poll_peers(clock: &Clock, topology: &Topology) -> usize {
     let Some(peers) = topology.peers() else {
-        return;
+        return 0;
     };
     let me = topology.me();
     let others = topology.connected_brokers().into_iter();
@@ -92,17 +105,18 @@ async fn poll_peers(clock: &Clock, topology: &Topology) {
         let status = peers.status_of(id, pb::StatusRequest::default());
         poll_peer(clock, me, status)
     });
-    futures::future::join_all(requests).await;
+    let responses = futures::future::join_all(requests).await;
+    responses.into_iter().filter(|responded| *responded).count()
 }
 
 async fn poll_peer(
     clock: &Clock,
     me: i32,
     status: impl Future<Output = Result<pb::StatusResponse, ApiError>>,
-) {
+) -> bool {
     let requested_ms = clock.steady_ms();
     let Ok(Ok(response)) = tokio::time::timeout(TIMEOUT, status).await else {
-        return;
+        return false;
     };
     if let Some(other) = response.answerer.filter(|other| other.broker_id != me) {
         clock.record_peer_time(
@@ -112,4 +126,5 @@ async fn poll_peer(
             clock.steady_ms(),
         );
     }
+    true
 }

@@ -52,7 +52,7 @@ struct ClockState {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ClusterSize {
     Known(usize),
-    /// Only the seeds are known.
+    /// The broker has just started, and may not know all others or their clocks.
     AtLeast(usize),
 }
 
