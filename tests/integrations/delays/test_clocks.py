@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.common.processes import wait_for
-from tests.integrations.delays.support import after
+from tests.integrations.delays.support import after, now_ms
 from tests.integrations.registry.clients import producer, send
 
 FAKETIME = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
@@ -15,7 +15,8 @@ pytestmark = pytest.mark.skipif(not FAKETIME, reason="libfaketime is not install
 
 
 def restart(cluster, broker, skew):
-    cluster.kill(broker)
+    if broker in cluster.processes:
+        cluster.kill(broker)
     cluster.variables = {"LD_PRELOAD": str(FAKETIME), "FAKETIME": skew, "DONT_FAKE_MONOTONIC": "1"}
     cluster.launch(broker)
     cluster.variables = {}
@@ -77,35 +78,63 @@ def test_an_election_under_a_fast_clock_does_not_date_later_records(start):
     wait_for("the job to age", lambda: cluster.query("queue", "describe", "t")["partitions"][0]["oldest_ms"], 30)
 
 
-def test_a_majority_of_only_the_seeds_delivers_nothing(start):
+def add_two_brokers(cluster):
+    # Port ranges are 50 apart, which leaves room for them.
+    cluster.launch(4)
+    cluster.launch(5)
+    wait_for("the registrations", lambda: len(cluster.query("cluster", "brokers")) == 5, 60)
+
+
+def start_with_adjustable_clocks(cluster, file, skew):
+    set_clocks(file, skew)
+    cluster.kill(*cluster.brokers)
+    cluster.variables = {"LD_PRELOAD": str(FAKETIME), "FAKETIME_TIMESTAMP_FILE": str(file), "FAKETIME_CACHE_DURATION": "1", "DONT_FAKE_MONOTONIC": "1"}
+    cluster.start()
+    cluster.variables = {}
+
+
+def set_clocks(file, skew):
+    file.with_suffix(".new").write_text(skew)
+    file.with_suffix(".new").replace(file)
+
+
+@pytest.mark.parametrize("has_missed_growth", [False, True])
+def test_a_majority_of_only_the_seeds_delivers_nothing(start, has_missed_growth):
     cluster = start(3)
     cluster.with_delays("t")
-    # Port ranges are 50 apart, which leaves room for two more brokers.
-    for joining in (4, 5):
-        cluster.launch(joining)
-        wait_for("the registration", lambda count=joining: len(cluster.query("cluster", "brokers")) == count, 60)
-        cluster.stop(joining)
     cluster.post("t", {"value": "distant", "delay": "30m"})
+    if has_missed_growth:
+        cluster.stop(3)
+    add_two_brokers(cluster)
     restart(cluster, 2, "+1h")
     restart_as_leader(cluster, "+1h", "t-delayed")
-    wait_for("the warning", lambda: "do not agree" in cluster.command("delay", "show", "t") or cluster.values("t"), 30)
-    assert cluster.values("t") == []
+    cluster.post("t", {"value": "soon", "delay": "500ms"})
+    cluster.await_values("t", "soon")
 
 
 def test_nothing_is_early_while_the_cluster_time_has_yet_to_follow_a_correction(start, tmp_path):
-    cluster, offset = start(), tmp_path / "offset"
+    cluster = start()
     cluster.with_delays("t")
-    offset.write_text("+1h")
-    cluster.kill(1)
-    cluster.variables = {"LD_PRELOAD": str(FAKETIME), "FAKETIME_TIMESTAMP_FILE": str(offset), "FAKETIME_CACHE_DURATION": "1", "DONT_FAKE_MONOTONIC": "1"}
-    cluster.start()
-    cluster.variables = {}
-    offset.with_name("new").write_text("+0")
-    offset.with_name("new").replace(offset)
+    start_with_adjustable_clocks(cluster, tmp_path / "skew", "+1h")
+    cluster.post("t", {"value": "first", "delay": "1ms"})
+    cluster.await_values("t", "first")
+    set_clocks(tmp_path / "skew", "+0")
     wait_for("the jump", lambda: "the clock jumped" in cluster.log(1).read_text(), 30)
-    assert send(producer(cluster), "t-delayed", "distant", headers=after(1_800_000)) + send(producer(cluster), "t-delayed", "due") == [None, None]
-    cluster.await_values("t", "due")
+    client = producer(cluster)
+    assert send(client, "t-delayed", "distant", headers=after(1_800_000)) + send(client, "t-delayed", "due") == [None, None]
+    cluster.await_values("t", "first", "due")
     assert "jumped" in cluster.post("t", {"delay": "30m"}, status=503)["message"]
+
+
+def test_a_delay_counts_from_the_time_that_a_restarted_broker_would_have(start, tmp_path):
+    cluster = start()
+    cluster.with_delays("t")
+    start_with_adjustable_clocks(cluster, tmp_path / "skew", "-50")
+    cluster.post("t", {"delay": "1h"})
+    set_clocks(tmp_path / "skew", "+0")
+    wait_for("the step", lambda: "differs from the cluster time" in cluster.log(1).read_text(), 30)
+    before_ms = now_ms()
+    assert cluster.post("t", {"delay": "40s"})["offsets"][0]["deliver_at"] > before_ms + 39_000
 
 
 def test_the_only_remaining_broker_delivers_after_an_unclean_recovery(start):

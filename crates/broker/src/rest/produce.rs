@@ -54,8 +54,11 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
     } = call;
     query.allow_only(&["delay", "deliver_at"])?;
     session.allow(Operation::Write, Resource::Topic(topic))?;
-    let agreed = session.check_time();
-    let (format, now_ms) = (Format::of(&call.media_type)?, session.now_ms());
+    let agreed = session.delay_start_ms().ok();
+    let (format, now_ms) = (
+        Format::of(&call.media_type)?,
+        agreed.unwrap_or_else(|| session.now_ms()),
+    );
     let delivery_ms =
         delivery_ms(query.text("delay"), query.text("deliver_at"), now_ms).map_err(invalid)?;
     let input = Input {
@@ -79,10 +82,10 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
             .iter()
             .any(|header| header.key == DELIVER_AT)
     };
-    if agreed.is_err() && records.iter().any(has_time) {
+    if agreed.is_none() && records.iter().any(has_time) {
         // A new broker needs a moment. The times must then be computed again.
         drop((records, times));
-        retrying(|| async { session.check_time() }).await?;
+        retrying(|| async { session.delay_start_ms() }).await?;
         return Box::pin(produce(call, topic, partition)).await;
     }
     let (mut _memory, mut ids) = (limits.reserve(memory_of(&records))?, [None; 2]);

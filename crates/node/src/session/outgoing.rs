@@ -40,16 +40,14 @@ impl Session {
         self.node.clock.now_ms()
     }
 
-    /// Checks that a delay can count from [`Session::now_ms`].
+    /// The time from which a delay counts, in Unix milliseconds.
     ///
     /// # Errors
     /// `NO_LEADER` until a majority of the brokers has agreed on the time, and after a jump that
     /// only some brokers may have followed.
-    pub fn check_time(&self) -> Result<(), ApiError> {
-        let clock = &self.node.clock;
-        (clock.is_agreed() && clock.pending_jump_ms().is_none())
-            .then_some(())
-            .ok_or_else(crate::base::api_errors::time_unknown)
+    pub fn delay_start_ms(&self) -> Result<i64, ApiError> {
+        let start_ms = self.node.clock.delay_start_ms();
+        start_ms.ok_or_else(crate::base::api_errors::time_unknown)
     }
 
     /// The encoder for a schema that the caller may use.

@@ -62,6 +62,8 @@ pub(crate) struct AgreedTime {
     is_provisional: bool,
     /// Whether a majority that includes other brokers has agreed on the time.
     compared: bool,
+    /// The offset of the last median that had a majority.
+    median_ms: Option<i64>,
     updated_ms: i64,
     /// The offset of a pending jump, and when it was first seen.
     jump: Option<(i64, i64)>,
@@ -86,6 +88,7 @@ impl AgreedTime {
             has_majority: false,
             is_provisional: false,
             compared: false,
+            median_ms: None,
             updated_ms: steady_ms,
             jump: None,
             jumped_ms: steady_ms,
@@ -113,9 +116,10 @@ impl AgreedTime {
         self.is_provisional = self.has_majority;
     }
 
-    /// How far the clocks have jumped ahead, while the cluster time has not followed yet.
-    pub(crate) fn pending_jump_ms(&self) -> Option<i64> {
-        self.jump.map(|(to_ms, _)| to_ms - self.offset_ms)
+    /// How far the cluster time has yet to move to the last median of a majority.
+    pub(crate) fn pending_change_ms(&self) -> i64 {
+        self.median_ms
+            .map_or(0, |median_ms| median_ms - self.offset_ms)
     }
 
     /// How far the local clock is ahead of the cluster time. If the brokers do not agree, the
@@ -160,6 +164,7 @@ impl AgreedTime {
         };
         self.has_majority |= agreed.is_some();
         self.is_provisional &= agreed.is_none();
+        self.median_ms = agreed.or(self.median_ms);
         self.compared |= first_compared;
         // While the clocks disagree, use the earliest.
         let ages_ms = match self.has_majority {

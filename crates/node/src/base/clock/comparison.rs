@@ -95,9 +95,9 @@ impl Comparison {
         self.agreed.mark_provisional();
     }
 
-    /// See [`AgreedTime::pending_jump_ms`].
-    pub(super) fn pending_jump_ms(&self) -> Option<i64> {
-        self.agreed.pending_jump_ms()
+    /// See [`AgreedTime::pending_change_ms`].
+    pub(super) fn pending_change_ms(&self) -> i64 {
+        self.agreed.pending_change_ms()
     }
 
     /// How far the local clock is ahead of the agreed time.

@@ -109,16 +109,22 @@ impl Clock {
         })
     }
 
-    /// Like [`Clock::agreed_ms`], but follows a backward jump at once. Producers and restarted
-    /// brokers already count their delays from the new time.
+    /// The earlier of [`Clock::agreed_ms`] and the time that it is moving to. Producers and
+    /// restarted brokers already count their delays from the new time.
     pub(crate) fn due_ms(&self) -> Option<i64> {
-        let agreed_ms = self.agreed_ms()?;
-        Some(agreed_ms + self.pending_jump_ms().unwrap_or(0).min(0))
+        let pending_ms = self.pending_change_ms();
+        Some(self.agreed_ms()? + pending_ms.min(0))
     }
 
-    /// How far the clocks have jumped ahead, while the cluster time has not followed yet.
-    pub(crate) fn pending_jump_ms(&self) -> Option<i64> {
-        self.state.lock().comparison.pending_jump_ms()
+    /// The later of the cluster time and the time that it is moving to, by which a restarted broker
+    /// already delivers. `None` without an agreed time, and during a jump, which may be an error.
+    pub(crate) fn delay_start_ms(&self) -> Option<i64> {
+        let pending_ms = self.pending_change_ms();
+        (self.is_agreed() && pending_ms.abs() <= JUMP_MS).then(|| self.now_ms() + pending_ms.max(0))
+    }
+
+    fn pending_change_ms(&self) -> i64 {
+        self.state.lock().comparison.pending_change_ms()
     }
 
     /// The reference time for computing the age of stored data.
