@@ -48,7 +48,7 @@ pub enum Rejection {
     },
     /// The partition is still being restored.
     Loading,
-    /// The topic's delay would count from an append time that may be wrong.
+    /// A delay would count from, or be checked against, a time that may be wrong.
     TimeUnknown,
     /// The leader of a delay topic has yet to count its waiting records.
     RoomUnknown,

@@ -42,8 +42,10 @@ def test_no_delay_counts_from_a_time_that_is_not_agreed(start):
     cluster = start(3)
     cluster.create_topic("fixed", 1, {"delivery.delay.ms": 100})
     cluster.with_delays("t")
+    cluster.command("delay", "enable", "t", "--max-delay", "30m")
     cluster.kill(2)
-    restart_as_leader(cluster, "-1h", "fixed", "t")
+    restart_as_leader(cluster, "-1h", "fixed", "t", "t-delayed")
+    cluster.post("t", {"value": "valid", "delay": "1m"}, status=503)
     cluster.post("t", {"value": "undelayed"})
     cluster.post("fixed", {"value": "refused"}, status=503)
     assert "clocks" in cluster.api("POST /topics/t", {"records": [{"delay": "10m"}]}, 503, broker=3)["message"]

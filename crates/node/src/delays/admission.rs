@@ -78,7 +78,7 @@ impl Delays {
         target: &TopicHandle,
         (index, record): (i32, &Record),
     ) -> Result<(), ApiError> {
-        let config = target.config.load();
+        let (config, clock) = (target.config.load(), &self.host.replicas.clock);
         let bytes_max = config.max_message_bytes.min(RECORD_BYTES_MAX);
         let checked = match time_of(record) {
             Err(flaw) => Err(flaw),
@@ -89,12 +89,13 @@ impl Delays {
             _ if config.compaction.is_some() && record.key.is_none() => {
                 Err("the target is compacted, so each record needs a key".to_owned())
             }
-            Ok(Some(ms)) => time::check(
+            // Without an agreed time, the shard rejects the batch with a retriable error.
+            Ok(Some(ms)) if clock.is_agreed() => time::check(
                 ms,
-                self.host.replicas.clock.now_ms(),
+                clock.now_ms(),
                 topic.config.load().delivery.max_delay_ms,
             ),
-            Ok(None) => Ok(()),
+            Ok(_) => Ok(()),
         };
         checked.map_err(|flaw| {
             Delays::rejection(format!(

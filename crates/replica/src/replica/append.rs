@@ -26,7 +26,7 @@ pub struct WriteOptions {
     pub is_restored: bool,
     /// The batch is valid only in this term.
     pub term: Option<u64>,
-    /// Beyond this end offset, a delay topic may exceed its limit of waiting records.
+    /// Set for a producer's batch to a delay topic, which may be full beyond this end offset.
     pub end_offset_max: Option<i64>,
 }
 
@@ -149,6 +149,9 @@ impl<O: Host> Replica<O> {
                 return Ok(acked);
             }
             rejected => return Err(Rejection::Sequence(Box::new(header), rejected)),
+        }
+        if options.end_offset_max.is_some() && !context.host.has_agreed_time() {
+            return Err(Rejection::TimeUnknown);
         }
         let exceeds = |max| log.segments().end_offset() + i64::from(header.record_count) > max;
         if options.end_offset_max.is_some_and(exceeds) {
