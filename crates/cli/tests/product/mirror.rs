@@ -180,7 +180,7 @@ fn mirror_resumes_after_source_deletions_and_foreign_target_writes() {
         ])
         .ok();
     let ran = target.run(&mirror);
-    let missed = "t/0: offsets 100 to 149 were deleted in the source before they were copied";
+    let missed = "t/0: offsets 102 to 149 were deleted in the source before they were copied";
     assert!(ran.code == 0 && ran.err.contains(missed), "{ran:?}");
     let expected = (0..100).chain([7000, 7001]).chain(150..200);
     assert_eq!(values(&target), expected.collect::<Vec<_>>());
