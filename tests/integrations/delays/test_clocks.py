@@ -133,10 +133,22 @@ def test_a_delay_counts_from_the_time_that_a_restarted_broker_would_have(start, 
     cluster.with_delays("t")
     start_with_adjustable_clocks(cluster, tmp_path / "skew", "-50")
     cluster.post("t", {"delay": "1h"})
+    cluster.command("delay", "enable", "t", "--max-delay", "1m")
     set_clocks(tmp_path / "skew", "+0")
     wait_for("the step", lambda: "differs from the cluster time" in cluster.log(1).read_text(), 30)
     before_ms = now_ms()
     assert cluster.post("t", {"delay": "40s"})["offsets"][0]["deliver_at"] > before_ms + 39_000
+
+
+def test_a_header_is_in_the_future_by_the_corrected_time(start, tmp_path):
+    cluster = start()
+    cluster.with_delays("t")
+    start_with_adjustable_clocks(cluster, tmp_path / "skew", "+50")
+    cluster.post("t", {"delay": "1h"})
+    set_clocks(tmp_path / "skew", "+0")
+    wait_for("the step", lambda: "differs from the cluster time" in cluster.log(1).read_text(), 30)
+    headers = [{"key": key, "value": value} for key, value in after(20_000).items()]
+    assert cluster.post("t", {"headers": headers})["offsets"][0]["offset"] is None
 
 
 def test_the_only_remaining_broker_delivers_after_an_unclean_recovery(start):

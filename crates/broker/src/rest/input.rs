@@ -166,6 +166,8 @@ pub(super) struct Input {
     pub(super) partition: Option<i32>,
     pub(super) delivery_ms: Option<i64>,
     pub(super) now_ms: i64,
+    /// A time that has passed on all brokers.
+    pub(super) passed_ms: i64,
 }
 
 pub(super) struct Parsed {
@@ -276,7 +278,7 @@ impl Input {
             time,
             headers.iter().rfind(|header| header.key == DELIVER_AT),
         ) {
-            time = Some(parse_time(header.value.as_deref())?).filter(|ms| *ms > self.now_ms);
+            time = Some(parse_time(header.value.as_deref())?).filter(|ms| *ms > self.passed_ms);
         }
         let time = time.or(self.delivery_ms);
         if let Some(ms) = time {

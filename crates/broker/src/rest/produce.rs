@@ -54,11 +54,11 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
     } = call;
     query.allow_only(&["delay", "deliver_at"])?;
     session.allow(Operation::Write, Resource::Topic(topic))?;
-    let agreed = session.delay_start_ms().ok();
-    let (format, now_ms) = (
-        Format::of(&call.media_type)?,
-        agreed.unwrap_or_else(|| session.now_ms()),
-    );
+    let (format, agreed) = (Format::of(&call.media_type)?, session.now_range_ms().ok());
+    let (passed_ms, now_ms) = match &agreed {
+        Some(range) => (*range.start(), *range.end()),
+        None => (session.now_ms(), session.now_ms()),
+    };
     let delivery_ms =
         delivery_ms(query.text("delay"), query.text("deliver_at"), now_ms).map_err(invalid)?;
     let input = Input {
@@ -67,6 +67,7 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
         partition,
         delivery_ms,
         now_ms,
+        passed_ms,
     };
     let Parsed {
         mut records,
@@ -85,7 +86,7 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
     if agreed.is_none() && records.iter().any(has_time) {
         // A new broker needs a moment. The times must then be computed again.
         drop((records, times));
-        retrying(|| async { session.delay_start_ms() }).await?;
+        retrying(|| async { session.now_range_ms() }).await?;
         return Box::pin(produce(call, topic, partition)).await;
     }
     let (mut _memory, mut ids) = (limits.reserve(memory_of(&records))?, [None; 2]);

@@ -90,12 +90,11 @@ impl Delays {
                 Err("the target is compacted, so each record needs a key".to_owned())
             }
             // Without an agreed time, the shard rejects the batch with a retriable error.
-            Ok(Some(ms)) if clock.is_agreed() => time::check(
-                ms,
-                clock.now_ms(),
-                topic.config.load().delivery.max_delay_ms,
-            ),
-            Ok(_) => Ok(()),
+            Ok(Some(ms)) => clock.now_range_ms().map_or(Ok(()), |now| {
+                let nearest_ms = ms.clamp(*now.start(), *now.end());
+                time::check(ms, nearest_ms, topic.config.load().delivery.max_delay_ms)
+            }),
+            Ok(None) => Ok(()),
         };
         checked.map_err(|flaw| {
             Delays::rejection(format!(

@@ -1,6 +1,7 @@
 //! Does a producer's work for callers that have none: checks, partitioning, batching and safe retries.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -40,14 +41,15 @@ impl Session {
         self.node.clock.now_ms()
     }
 
-    /// The time from which a delay counts, in Unix milliseconds.
+    /// The earliest and the latest cluster time that a broker may have, in Unix milliseconds. A time
+    /// has passed only by the former, and a delay counts from the latter.
     ///
     /// # Errors
     /// `NO_LEADER` until a majority of the brokers has agreed on the time, and after a jump that
     /// only some brokers may have followed.
-    pub fn delay_start_ms(&self) -> Result<i64, ApiError> {
-        let start_ms = self.node.clock.delay_start_ms();
-        start_ms.ok_or_else(crate::base::api_errors::time_unknown)
+    pub fn now_range_ms(&self) -> Result<RangeInclusive<i64>, ApiError> {
+        let range = self.node.clock.stable_range_ms();
+        range.ok_or_else(crate::base::api_errors::time_unknown)
     }
 
     /// The encoder for a schema that the caller may use.

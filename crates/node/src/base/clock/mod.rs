@@ -9,6 +9,7 @@ mod agreed;
 #[cfg_attr(not(feature = "simulation"), allow(unreachable_pub))]
 pub mod comparison;
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -116,11 +117,19 @@ impl Clock {
         Some(self.agreed_ms()? + pending_ms.min(0))
     }
 
-    /// The later of the cluster time and the time that it is moving to, by which a restarted broker
-    /// already delivers. `None` without an agreed time, and during a jump, which may be an error.
-    pub(crate) fn delay_start_ms(&self) -> Option<i64> {
-        let pending_ms = self.pending_change_ms();
-        (self.is_agreed() && pending_ms.abs() <= JUMP_MS).then(|| self.now_ms() + pending_ms.max(0))
+    /// The span between the cluster time and the time that it is moving to, which a restarted broker
+    /// already has. `None` until a majority has agreed.
+    pub(crate) fn now_range_ms(&self) -> Option<RangeInclusive<i64>> {
+        self.is_agreed().then(|| {
+            let (pending_ms, now_ms) = (self.pending_change_ms(), self.now_ms());
+            now_ms + pending_ms.min(0)..=now_ms + pending_ms.max(0)
+        })
+    }
+
+    /// Like [`Clock::now_range_ms`], but also `None` during a jump, which may be an error.
+    pub(crate) fn stable_range_ms(&self) -> Option<RangeInclusive<i64>> {
+        self.now_range_ms()
+            .filter(|range| range.end() - range.start() <= JUMP_MS)
     }
 
     fn pending_change_ms(&self) -> i64 {
