@@ -99,6 +99,7 @@ impl Session {
         };
         let config = topic.config.load();
         let batch = check_batch(node, &config, batch, mode)?;
+        let had_time = node.clock.is_agreed();
         let target = match config.delivery.target {
             Some(_) => self.admit_delayed(&topic, &partition, &batch)?,
             None => None,
@@ -108,8 +109,16 @@ impl Session {
             .map_or(config.schemas, |target| target.config.load().schemas)
             .validates()
         {
-            return submit(node, arrived, &topic, &partition, (batch, mode), reply_to)
-                .map(|()| None);
+            return submit(
+                node,
+                arrived,
+                &topic,
+                &partition,
+                (batch, mode),
+                had_time,
+                reply_to,
+            )
+            .map(|()| None);
         }
         let node = Arc::clone(node);
         let destination = match reply_to {
@@ -124,7 +133,15 @@ impl Session {
                 Either::Left((ref sink, number)) => ReplyTo::Stream(sink, number),
                 Either::Right(sender) => ReplyTo::Call(sender),
             };
-            submit(&node, arrived, &topic, &partition, (batch, mode), reply_to)
+            submit(
+                &node,
+                arrived,
+                &topic,
+                &partition,
+                (batch, mode),
+                had_time,
+                reply_to,
+            )
         })))
     }
 
@@ -163,7 +180,8 @@ pub(super) fn too_large(bytes: usize, limit: usize) -> ApiError {
     .with_field("batch")
 }
 
-/// Submits a validated batch to its shard.
+/// Submits a validated batch to its shard. `had_time` says whether the cluster time was agreed before
+/// the batch was checked.
 ///
 /// # Errors
 /// `OVERLOADED`, `PRODUCER_FENCED`.
@@ -173,6 +191,7 @@ pub(super) fn submit(
     topic: &TopicHandle,
     partition: &Arc<Partition>,
     (batch, mode): (Batch, ProduceMode),
+    had_time: bool,
     reply_to: ReplyTo<'_>,
 ) -> Result<(), ApiError> {
     node.directory
@@ -203,6 +222,7 @@ pub(super) fn submit(
                 registered: mode.transaction(),
                 is_restored: false,
                 term: None,
+                has_unchecked_times: is_limited && !had_time,
                 end_offset_max,
             },
             ticket: ticket.traced(trace),

@@ -26,7 +26,9 @@ pub struct WriteOptions {
     pub is_restored: bool,
     /// The batch is valid only in this term.
     pub term: Option<u64>,
-    /// Set for a producer's batch to a delay topic, which may be full beyond this end offset.
+    /// The batch's delivery times could not be checked, because the time was not agreed.
+    pub has_unchecked_times: bool,
+    /// Beyond this end offset, a delay topic may exceed its limit of waiting records.
     pub end_offset_max: Option<i64>,
 }
 
@@ -150,7 +152,7 @@ impl<O: Host> Replica<O> {
             }
             rejected => return Err(Rejection::Sequence(Box::new(header), rejected)),
         }
-        if options.end_offset_max.is_some() && !context.host.has_agreed_time() {
+        if options.has_unchecked_times {
             return Err(Rejection::TimeUnknown);
         }
         let exceeds = |max| log.segments().end_offset() + i64::from(header.record_count) > max;

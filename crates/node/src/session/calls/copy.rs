@@ -83,6 +83,7 @@ pub(super) async fn append(
             &topic,
             &partition,
             (batch, ProduceMode::AtOriginalOffset),
+            node.clock.is_agreed(),
             ReplyTo::Call(sender),
         )?;
         outcomes.push(outcome);

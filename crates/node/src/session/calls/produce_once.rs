@@ -81,7 +81,7 @@ pub(super) async fn produce_once(
     }
     let topic = session.topic(Operation::Write, request.topic.as_ref())?;
     check_keys(node, &topic, &request.records)?;
-    let stamp = stamp(&request)?;
+    let (stamp, had_time) = (stamp(&request)?, node.clock.is_agreed());
     let target = match is_delayed_duplicate(node, &topic, stamp, &request) {
         true => None,
         false => session.target_of(&topic)?,
@@ -125,6 +125,7 @@ pub(super) async fn produce_once(
                     topic: &topic,
                     partition: &partition,
                     stamp,
+                    had_time,
                     sent: &mut sent,
                     results: &mut results,
                 };
@@ -264,6 +265,8 @@ struct PartitionWriter<'a> {
     topic: &'a TopicHandle,
     partition: &'a Arc<Partition>,
     stamp: Option<ProducerStamp>,
+    /// See [`submit`].
+    had_time: bool,
     sent: &'a mut Vec<SubmittedBatch>,
     results: &'a mut [ProduceOnceResult],
 }
@@ -431,6 +434,7 @@ impl PartitionWriter<'_> {
                 self.topic,
                 self.partition,
                 batch,
+                self.had_time,
                 response,
             )
         });
