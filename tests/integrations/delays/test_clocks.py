@@ -149,6 +149,9 @@ def test_a_header_is_in_the_future_by_the_corrected_time(start, tmp_path):
     wait_for("the step", lambda: "differs from the cluster time" in cluster.log(1).read_text(), 30)
     headers = [{"key": key, "value": value} for key, value in after(20_000).items()]
     assert cluster.post("t", {"headers": headers})["offsets"][0]["offset"] is None
+    assert cluster.post("t?delay=1h", {"headers": headers})["offsets"][0]["deliver_at"] > now_ms() + 3_000_000
+    cluster.await_waiting("t", 3)
+    assert cluster.api("GET /topics/t/delays")["partitions"][0]["overdue_ms"] == 0
 
 
 def test_the_only_remaining_broker_delivers_after_an_unclean_recovery(start):

@@ -278,7 +278,9 @@ impl Input {
             time,
             headers.iter().rfind(|header| header.key == DELIVER_AT),
         ) {
-            time = Some(parse_time(header.value.as_deref())?).filter(|ms| *ms > self.passed_ms);
+            // A time that may have passed must not replace the request's delay.
+            let past_ms = self.delivery_ms.map_or(self.passed_ms, |_| self.now_ms);
+            time = Some(parse_time(header.value.as_deref())?).filter(|ms| *ms > past_ms);
         }
         let time = time.or(self.delivery_ms);
         if let Some(ms) = time {

@@ -91,8 +91,9 @@ impl Delays {
             }
             // Without an agreed time, the shard rejects the batch with a retriable error.
             Ok(Some(ms)) => clock.now_range_ms().map_or(Ok(()), |now| {
-                let nearest_ms = ms.clamp(*now.start(), *now.end());
-                time::check(ms, nearest_ms, topic.config.load().delivery.max_delay_ms)
+                let check =
+                    |now_ms| time::check(ms, now_ms, topic.config.load().delivery.max_delay_ms);
+                check(*now.start()).or_else(|_| check(*now.end()))
             }),
             Ok(None) => Ok(()),
         };

@@ -58,7 +58,8 @@ impl Scheduler {
                 ms
             })
         });
-        status.overdue_ms = status.next_ms.map_or(0, |ms| (now_ms - ms).max(0));
+        let due_ms = host.replicas.clock.due_ms().unwrap_or(now_ms);
+        status.overdue_ms = status.next_ms.map_or(0, |ms| (due_ms - ms).max(0));
         // A topic can have too many records if they were written before it got its target.
         let has_excess = schedule.is_full() && schedule.end() < ends.stable;
         // The newest records, and those after an open transaction, are not indexed yet.

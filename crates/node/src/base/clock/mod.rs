@@ -121,8 +121,10 @@ impl Clock {
     /// already has. `None` until a majority has agreed.
     pub(crate) fn now_range_ms(&self) -> Option<RangeInclusive<i64>> {
         self.is_agreed().then(|| {
-            let (pending_ms, now_ms) = (self.pending_change_ms(), self.now_ms());
-            now_ms + pending_ms.min(0)..=now_ms + pending_ms.max(0)
+            let pending_ms = self.pending_change_ms();
+            // `now_ms` can be this host's own time, which is slightly off.
+            let agreed_ms = self.steady_ms() + self.offset_ms.load(Ordering::Relaxed);
+            agreed_ms + pending_ms.min(0)..=self.now_ms().max(agreed_ms + pending_ms.max(0))
         })
     }
 
