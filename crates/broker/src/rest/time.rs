@@ -1,7 +1,6 @@
 //! Durations and times in requests.
 
-use std::time::UNIX_EPOCH;
-
+use chrono::DateTime;
 use timberline_state::delays::time;
 use timberline_state::topic::delivery::DELAY_MS_MAX;
 
@@ -21,26 +20,17 @@ pub(super) fn duration_ms(text: &str) -> Result<i64, String> {
     })
 }
 
+/// Rounds up, so that no record is early.
 fn rfc3339_ms(text: &str) -> Option<i64> {
     // An unescaped plus in a query arrives as a space.
-    let (local, zone) = text.split_at(text.rfind(['Z', 'z', '+', '-', ' '])?);
-    let ms = |text: String| {
-        Some(
-            humantime::parse_rfc3339(&text)
-                .ok()?
-                .duration_since(UNIX_EPOCH)
-                .ok()?
-                .as_nanos()
-                .div_ceil(1_000_000) as i64,
-        )
+    let with_plus = || {
+        text.rsplit_once(' ')
+            .map(|(local, offset)| format!("{local}+{offset}"))
     };
-    let offset_ms = match zone.split_at(1) {
-        ("Z" | "z", rest) => rest.is_empty().then_some(0)?,
-        (sign, offset) => {
-            ms(format!("1970-01-01T{offset}:00Z"))? * if sign == "-" { -1 } else { 1 }
-        }
-    };
-    Some(ms(format!("{}Z", local.to_ascii_uppercase()))? - offset_ms)
+    let parse = |text: &str| DateTime::parse_from_rfc3339(text).ok();
+    let time = parse(text).or_else(|| parse(&with_plus()?))?;
+    let has_fraction = !time.timestamp_subsec_nanos().is_multiple_of(1_000_000);
+    Some(time.timestamp_millis() + i64::from(has_fraction))
 }
 
 /// The delivery time in Unix milliseconds, if one of the two fields is given.
@@ -61,4 +51,31 @@ pub(super) fn delivery_ms(
         }),
     };
     time.map(Some)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_has_exactly_one_zone() {
+        for text in [
+            "2023-11-14T22:13:20Z",
+            "2023-11-14 22:13:20z",
+            "2023-11-14t23:13:20+01:00",
+            "2023-11-14T23:13:20 01:00",
+            "2023-11-14T16:43:19.9990001-05:30",
+        ] {
+            assert_eq!(rfc3339_ms(text), Some(1_700_000_000_000), "{text}");
+        }
+        for zone in [
+            "", "Z+01:00", "Z 01:00", "+01:00Z", "ZZ", "Z123Z", ".5+01:0Z", ".Z", "+24:00", "é",
+        ] {
+            assert_eq!(
+                rfc3339_ms(&format!("2023-11-14T22:13:20{zone}")),
+                None,
+                "{zone}"
+            );
+        }
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use chrono::DateTime;
 use num_bigint::BigInt;
 use serde_json::{Map, Value};
 
@@ -75,11 +76,15 @@ impl Logical {
         };
         let unit_ns = u128::from(unit_ns);
         let time = match unit_ns {
-            _ if !text.is_ascii() => return None,
-            DAY_NS => humantime::parse_rfc3339(&format!("{text}T00:00:00Z")),
-            _ => humantime::parse_rfc3339(text),
+            DAY_NS => DateTime::parse_from_rfc3339(&format!("{text}T00:00:00Z")),
+            _ => DateTime::parse_from_rfc3339(text),
         };
-        let ns = time.ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos();
+        // A local timestamp has no zone, so an offset would be ambiguous.
+        let time = time
+            .ok()
+            .filter(|time| time.offset().local_minus_utc() == 0)?;
+        let ns = u128::try_from(time.timestamp()).ok()? * SECOND_NS
+            + u128::from(time.timestamp_subsec_nanos());
         i64::try_from(ns / unit_ns)
             .ok()
             .filter(|_| ns.is_multiple_of(unit_ns))
