@@ -154,6 +154,18 @@ def test_a_header_is_in_the_future_by_the_corrected_time(start, tmp_path):
     assert cluster.api("GET /topics/t/delays")["partitions"][0]["overdue_ms"] == 0
 
 
+def test_a_record_stays_overdue_after_a_fast_clock_is_corrected(start, tmp_path):
+    cluster = start()
+    cluster.with_delays("t")
+    cluster.command("delay", "pause", "t")
+    start_with_adjustable_clocks(cluster, tmp_path / "skew", "+1h")
+    cluster.await_waiting("t", 0)
+    set_clocks(tmp_path / "skew", "+0")
+    wait_for("the jump", lambda: "the clock jumped" in cluster.log(1).read_text(), 30)
+    cluster.post("t-delayed", {})
+    wait_for("the overdue time", lambda: 2000 < cluster.api("GET /topics/t/delays")["partitions"][0]["overdue_ms"] < 60_000, 30)
+
+
 def test_the_only_remaining_broker_delivers_after_an_unclean_recovery(start):
     cluster = start(3)
     cluster.with_delays("t")

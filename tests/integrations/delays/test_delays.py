@@ -236,6 +236,33 @@ def test_a_record_without_a_time_stays_overdue_after_a_restart(cluster):
     assert cluster.query("delay", "show", "t")["partitions"][0]["overdue_ms"] >= 5000
 
 
+def test_a_record_without_a_time_hides_no_older_one(cluster):
+    cluster.with_delays("t")
+    cluster.command("delay", "pause", "t")
+    due_ms = cluster.post("t", {"delay": "1ms"})["offsets"][0]["deliver_at"]
+    time.sleep(5)
+    cluster.post("t-delayed", {})
+    cluster.restart()
+    cluster.await_waiting("t", 2)
+    status = cluster.query("delay", "show", "t")["partitions"][0]
+    assert status["next_ms"] == due_ms
+    assert status["overdue_ms"] >= 5000
+
+
+def test_records_that_are_due_on_arrival_are_not_overdue(cluster):
+    cluster.with_delays("t")
+    cluster.await_waiting("t", 0)
+    client, end = producer(cluster, linger_ms=0), time.monotonic() + 12
+    while time.monotonic() < end:
+        client.produce("t-delayed", b"untimed")
+        client.produce("t-delayed", b"past", headers=after(-60_000))
+        client.poll(0)
+        status = cluster.api("GET /topics/t/delays")["partitions"][0]
+        assert status["problem"] is None, status
+    assert client.flush(30) == 0
+    cluster.await_waiting("t", 0)
+
+
 def test_a_restore_sets_no_size_limit_on_a_delay_topic(start, tmp_path_factory):
     stores = [tmp_path_factory.mktemp("store") for _ in range(2)]
     source = start(1, {"tier.url": stores[0], "backup.pause_max": "1s", "log.retention_bytes": "1GiB"})

@@ -9,7 +9,7 @@ use timberline_proto::internal::DeliveryProgress;
 use timberline_record::{
     Batch, BatchBuilder, BatchOptions, Codec, Header, IndexedBatch, Limits, ProducerStamp, Record,
 };
-use timberline_state::delays::schedule::Entry;
+use timberline_state::delays::schedule::{Entry, UNTIMED};
 use timberline_state::delays::time::{self, DELIVER_AT};
 use timberline_storage::remove_aborted;
 use timberline_tier::History;
@@ -144,7 +144,7 @@ impl Chunk {
         let bytes = size_of(&record);
         let time = time_of(&record).ok().filter(|_| bytes <= RECORD_BYTES_MAX);
         self.entries.push(Entry::new(
-            time.map(|time| time.unwrap_or(0)),
+            time.map(|time| time.unwrap_or(UNTIMED)),
             record.offset,
             bytes,
         ));

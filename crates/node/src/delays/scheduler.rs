@@ -12,6 +12,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_record::ProducerStamp;
 use timberline_replica::WriteOptions;
+use timberline_state::delays::overdue::{Now, Overdue};
 use timberline_state::delays::schedule::{Schedule, Step};
 use timberline_state::metadata::plan::delivery_target;
 use timberline_state::metadata::table::id_bytes;
@@ -34,8 +35,6 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKOFF: Backoff = Backoff::gradual(Duration::from_millis(20), TICK);
-/// The value of [`Scheduler::idle_at_ms`] while the index is being rebuilt.
-const LOADING: i64 = -1;
 
 pub(super) struct Scheduler {
     pub(super) replica: Arc<Delayed>,
@@ -45,10 +44,10 @@ pub(super) struct Scheduler {
     /// Whether it is paused and has no delivery to complete, so that it only counts the records.
     has_stopped: AtomicBool,
     pub(super) schedule: Mutex<Schedule>,
-    /// When no record was due for the last time, or 0 if never.
-    pub(super) idle_at_ms: AtomicI64,
-    /// Since when records without a time have been due, if some have been ever since the start.
-    pub(super) untimed_since_ms: AtomicI64,
+    /// Whether the index has been rebuilt.
+    is_loaded: AtomicBool,
+    /// Locked after `schedule`.
+    pub(super) overdue: Mutex<Overdue>,
     /// The offset of the last progress record. A mirror needs it, however late that runs.
     progress_offset: AtomicI64,
     /// High watermarks that the last stable offset has not reached, and when they were first seen.
@@ -58,7 +57,6 @@ pub(super) struct Scheduler {
 impl Scheduler {
     pub(super) fn new(replica: Arc<Delayed>, term: u64, is_paused: bool) -> Arc<Scheduler> {
         Arc::new(Scheduler {
-            untimed_since_ms: AtomicI64::new(replica.host.replicas.clock.now_ms()),
             replica,
             term,
             is_paused,
@@ -66,12 +64,13 @@ impl Scheduler {
             schedule: Mutex::default(),
             blocked: Mutex::default(),
             progress_offset: AtomicI64::new(i64::MAX),
-            idle_at_ms: AtomicI64::new(LOADING),
+            is_loaded: AtomicBool::new(false),
+            overdue: Mutex::default(),
         })
     }
 
     pub(super) fn is_loaded(&self) -> bool {
-        self.idle_at_ms.load(Ordering::Acquire) != LOADING
+        self.is_loaded.load(Ordering::Acquire)
     }
 
     pub(super) fn has_stopped(&self) -> bool {
@@ -187,19 +186,30 @@ impl Scheduler {
             .is_some_and(|pending| self.has_begun(pending));
         *self.schedule.lock() = Schedule::resume(progress, None);
         self.index().await?;
-        let first = self.schedule.lock().first(1).pop();
-        if let Some(entry) = first.filter(|entry| entry.time_ms() == Some(0)) {
-            let appended = self
-                .replica
-                .with_log(move |log| Ok(log.append_time_of(entry.offset()).ok().flatten()));
-            if let Some(ms) = appended.await? {
-                self.untimed_since_ms.fetch_min(ms, Ordering::Relaxed);
-            }
-        }
+        self.look_up_append_time().await;
         self.has_stopped
             .store(self.is_paused && !must_complete, Ordering::Release);
-        self.idle_at_ms.store(0, Ordering::Release);
+        self.is_loaded.store(true, Ordering::Release);
         Ok(())
+    }
+
+    /// Finds out since when the first record without a time has been due.
+    async fn look_up_append_time(&self) {
+        let offset = {
+            let schedule = self.schedule.lock();
+            self.overdue.lock().offset_to_look_up(&schedule)
+        };
+        let Some(offset) = offset else {
+            return;
+        };
+        let appended = self
+            .replica
+            .with_log(move |log| Ok(log.append_time_of(offset).ok().flatten()));
+        let appended_ms = appended.await.ok().flatten();
+        let mono_ms = self.replica.host.replicas.clock.steady_ms();
+        self.overdue
+            .lock()
+            .set_append_time(offset, appended_ms, mono_ms);
     }
 
     /// Indexes the records up to the last stable offset, as far as the schedule has room.
@@ -228,23 +238,32 @@ impl Scheduler {
     /// Performs the next step, and returns whether there was one.
     async fn work(&self, may_begin: bool, delivered: &AtomicU64) -> Result<bool, ApiError> {
         let (host, indexed) = (&self.replica.host, self.index().await);
-        let now_ms = host.replicas.clock.due_ms();
+        self.look_up_append_time().await;
+        let (now_ms, mono_ms) = (
+            host.replicas.clock.due_ms(),
+            host.replicas.clock.steady_ms(),
+        );
         let step = {
             let mut schedule = self.schedule.lock();
-            if let Some(now_ms) =
-                now_ms.filter(|now| schedule.next_ms().is_none_or(|next| next > *now))
-            {
-                self.idle_at_ms.store(now_ms, Ordering::Release);
+            let step = match self.has_stopped() {
+                true => None,
+                false => schedule.step(now_ms.filter(|_| may_begin && !self.is_paused)),
+            };
+            if let Some(cluster_ms) = now_ms {
+                self.overdue.lock().observe(
+                    &schedule,
+                    Now {
+                        cluster_ms,
+                        mono_ms,
+                    },
+                );
             }
-            if self.has_stopped() {
-                return indexed.map(|()| false);
-            }
-            schedule.step(now_ms.filter(|_| may_begin && !self.is_paused))
+            step
         };
         match step {
             None if self.is_paused => {
                 indexed?;
-                self.has_stopped.store(true, Ordering::Release);
+                return Ok(!self.has_stopped.swap(true, Ordering::AcqRel));
             }
             None if now_ms.is_none() => return Err(ApiError::new(Reason::Timeout, NO_AGREED_TIME)),
             None => return indexed.and(self.target_id()).map(|_| false),
@@ -264,6 +283,7 @@ impl Scheduler {
                 let is_delivered = count > 0 && self.send(pending, offsets).await?;
                 delivered.fetch_add(count * u64::from(is_delivered), Ordering::Relaxed);
                 self.schedule.lock().sent(is_delivered);
+                self.overdue.lock().sent(is_delivered);
                 if !is_delivered || !self.schedule.lock().has_backlog() {
                     sleep(BATCH_INTERVAL).await;
                 }

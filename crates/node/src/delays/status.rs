@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use timberline_proto::internal::DelayStatusRequest;
 use timberline_proto::v1::{DelayPartition, DescribeDelaysResponse, ScheduledRecord};
+use timberline_state::delays::overdue::Now;
 use timberline_state::delays::schedule::WAITING_MAX;
 use timberline_state::metadata::plan::delivery_target;
 use timberline_state::metadata::table::{Topic, id_bytes};
@@ -32,11 +33,7 @@ impl Scheduler {
             problem,
             ..
         } = &*self.replica;
-        let (now_ms, room, problem) = (
-            host.replicas.clock.now_ms(),
-            self.room(),
-            problem.lock().clone(),
-        );
+        let (clock, room, problem) = (&host.replicas.clock, self.room(), problem.lock().clone());
         let mut status = DelayPartition {
             partition: partition.number,
             is_paused: (self.is_paused == self.has_stopped()).then_some(self.is_paused),
@@ -48,18 +45,12 @@ impl Scheduler {
             return status;
         }
         let (ends, schedule) = (partition.ends(), self.schedule.lock());
-        let idle_ms = self.idle_at_ms.load(Ordering::Acquire);
-        let is_blocked = self.is_blocked(ends.stable, ends.high_watermark, now_ms);
-        // A record cannot be late before it has arrived.
-        status.next_ms = schedule.next_ms().map(|ms| {
-            idle_ms.max(if ms == 0 {
-                self.untimed_since_ms.load(Ordering::Relaxed)
-            } else {
-                ms
-            })
-        });
-        let due_ms = host.replicas.clock.due_ms().unwrap_or(now_ms);
-        status.overdue_ms = status.next_ms.map_or(0, |ms| (due_ms - ms).max(0));
+        let now = Now {
+            cluster_ms: clock.due_ms().unwrap_or_else(|| clock.now_ms()),
+            mono_ms: clock.steady_ms(),
+        };
+        let is_blocked = self.is_blocked(ends.stable, ends.high_watermark, now.mono_ms);
+        (status.next_ms, status.overdue_ms) = self.overdue.lock().measure(&schedule, now);
         // A topic can have too many records if they were written before it got its target.
         let has_excess = schedule.is_full() && schedule.end() < ends.stable;
         // The newest records, and those after an open transaction, are not indexed yet.
@@ -115,11 +106,11 @@ impl Scheduler {
     }
 
     /// Whether open transactions, possibly one after another, have held back a record for too long.
-    fn is_blocked(&self, stable: i64, high_watermark: i64, now_ms: i64) -> bool {
+    fn is_blocked(&self, stable: i64, high_watermark: i64, mono_ms: i64) -> bool {
         let mut seen = self.blocked.lock();
-        let is_late = |&(_, ms): &(i64, i64)| now_ms - ms > LATE_MS;
+        let is_late = |&(_, ms): &(i64, i64)| mono_ms - ms > LATE_MS;
         if seen.back().is_none_or(|(end, _)| *end < high_watermark) {
-            seen.push_back((high_watermark, now_ms));
+            seen.push_back((high_watermark, mono_ms));
         }
         while seen.front().is_some_and(|(end, _)| *end <= stable)
             || seen.get(1).is_some_and(is_late)

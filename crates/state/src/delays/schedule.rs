@@ -39,6 +39,8 @@ const INDEXED_MAX: usize = 1 << 20;
 const RANGES_MAX: usize = 32;
 /// A producer ID is replaced before its sequence numbers wrap around.
 const SEQUENCE_MAX: i32 = 1 << 30;
+/// The time of a record that names none, and is therefore due at once.
+pub const UNTIMED: i64 = 0;
 /// The time of a record that cannot be delivered.
 const NEVER: i64 = (1 << 44) - 1;
 const SIZE_UNIT: usize = 64;
@@ -49,7 +51,7 @@ const SIZE_MASK: usize = (1 << 20) - 1;
 pub struct Entry(u128);
 
 impl Entry {
-    /// A record without a time is kept, but never delivered.
+    /// With `None`, the record is kept but never delivered.
     pub fn new(time_ms: Option<i64>, offset: i64, bytes: usize) -> Entry {
         let size = bytes.div_ceil(SIZE_UNIT).clamp(1, SIZE_MASK);
         Entry((time_ms.unwrap_or(NEVER) as u128) << 84 | (offset as u128) << 20 | size as u128)
@@ -229,10 +231,37 @@ impl Schedule {
         first
     }
 
-    /// The earliest delivery time.
-    pub fn next_ms(&self) -> Option<i64> {
+    fn next(&self) -> Option<Entry> {
         let next = self.waiting.peek().map(|Reverse(entry)| entry);
-        self.batch.iter().chain(next).min()?.time_ms()
+        self.batch.iter().chain(next).min().copied()
+    }
+
+    /// The earliest delivery time, which may be [`UNTIMED`].
+    pub fn next_ms(&self) -> Option<i64> {
+        self.next()?.time_ms()
+    }
+
+    /// Like [`Schedule::next_ms`], without the pending batch.
+    pub(super) fn next_unplanned_ms(&self) -> Option<i64> {
+        self.waiting.peek()?.0.time_ms()
+    }
+
+    /// The earliest time that a record names. Examines every entry while one names none.
+    pub(super) fn next_timed_ms(&self) -> Option<i64> {
+        if self.first_untimed().is_none() {
+            return self.next_ms();
+        }
+        let entries = self.waiting.iter().map(|Reverse(entry)| entry);
+        let times = entries
+            .chain(&self.batch)
+            .filter_map(|entry| entry.time_ms());
+        times.filter(|time| *time != UNTIMED).min()
+    }
+
+    /// The lowest offset of a record that names no time.
+    pub(super) fn first_untimed(&self) -> Option<i64> {
+        let next = self.next().filter(|entry| entry.time_ms() == Some(UNTIMED));
+        next.map(Entry::offset)
     }
 
     /// The next step. Without a time, only a delivery that has begun is completed.
