@@ -148,6 +148,11 @@ def test_an_unsuitable_target_is_reported_during_a_pause(cluster):
     cluster.post("t", {"delay": "1h"})
 
 
+def test_a_distant_time_is_not_taken_for_another_unit(cluster):
+    cluster.with_delays("t")
+    assert "centuries" in cluster.run("produce", "t", "--delay", "400y", stdin="distant").stderr
+
+
 def test_the_longest_delay_is_accepted(cluster):
     cluster.with_delays("t")
     for _ in range(50):

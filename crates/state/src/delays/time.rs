@@ -22,7 +22,12 @@ pub fn parse(value: Option<&[u8]>) -> Result<i64, String> {
     let flaw = match number {
         Some(ms @ 100_000_000_000..10_000_000_000_000) => return Ok(ms),
         Some(1_000_000_000..100_000_000_000) => "seems to be in seconds",
-        Some(10_000_000_000_000..) => "seems to be in microseconds or nanoseconds",
+        Some(10_000_000_000_000..1_000_000_000_000_000) => {
+            return Err(format!(
+                "the delivery time {text} is centuries in the future"
+            ));
+        }
+        Some(1_000_000_000_000_000..) => "seems to be in microseconds or nanoseconds",
         _ => "is not a time",
     };
     Err(format!(
