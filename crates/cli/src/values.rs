@@ -3,6 +3,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use humantime::DurationError;
 use timberline_broker::config::ByteSize;
 use timberline_client::PointChoice;
 use timberline_client::{Codec, ResetTo};
@@ -18,8 +19,24 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     if text == "0" {
         return Ok(Duration::ZERO);
     }
-    humantime::parse_duration(text)
-        .map_err(|error| format!("expected a time such as 250ms or 30s: {error}"))
+    sum_of_terms(text).map_err(|error| format!("expected a time such as 250ms or 30s: {error}"))
+}
+
+/// Parses each number and its unit separately, because humantime panics on a sum of 2^64 seconds.
+fn sum_of_terms(mut text: &str) -> Result<Duration, DurationError> {
+    let mut sum = Duration::ZERO;
+    loop {
+        let unit = text.find(char::is_alphabetic).unwrap_or(text.len());
+        let next = text[unit..].find(|at: char| at.is_ascii_digit());
+        let (term, rest) = text.split_at(next.map_or(text.len(), |next| unit + next));
+        sum = sum
+            .checked_add(humantime::parse_duration(term)?)
+            .ok_or(DurationError::NumberOverflow)?;
+        if rest.is_empty() {
+            return Ok(sum);
+        }
+        text = rest;
+    }
 }
 
 /// Like [`parse_duration`], but refuses `10M`, which would mean months.
@@ -167,7 +184,7 @@ fn parse_time(text: &str, now: SystemTime) -> Result<i64, String> {
                 "`{text}`: M is ambiguous; write m for minutes, or months"
             ));
         }
-        let ago = humantime::parse_duration(ago)
+        let ago = sum_of_terms(ago)
             .map_err(|error| format!("`{text}`: expected a relative time such as -15m: {error}"))?;
         return Ok(unix_ms(now).saturating_sub(i64::try_from(ago.as_millis()).unwrap_or(i64::MAX)));
     }
@@ -388,7 +405,10 @@ mod tests {
         assert!(parse_size("many").is_err());
         assert_eq!(parse_duration("0"), Ok(Duration::ZERO));
         assert_eq!(parse_duration("5ms"), Ok(Duration::from_millis(5)));
-        assert!(parse_duration("5").is_err());
+        assert_eq!(parse_duration("1h 1.5m2s"), Ok(Duration::from_secs(3692)));
+        for text in ["", "5", "1m5", "18446744073709551615s 1000000000ns"] {
+            assert!(parse_duration(text).is_err(), "{text}");
+        }
         assert_eq!(parse_escaped(r"a\tb\n\x00\\").unwrap(), b"a\tb\n\0\\");
         assert!(parse_escaped(r"\q").is_err() && parse_escaped(r"\x1").is_err());
         assert!(parse_separator("").is_err());
