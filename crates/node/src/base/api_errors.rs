@@ -162,7 +162,7 @@ pub(crate) fn time_unknown() -> ApiError {
 
 /// `NO_LEADER` for a delay topic that may be full, so that clients retry.
 pub(crate) fn room_unknown() -> ApiError {
-    let message = "the partition's leader is still counting its waiting records";
+    let message = "the partition may have reached its limit of waiting records; its leader has yet to count the latest ones";
     ApiError::new(Reason::NoLeader, message).with_retry_after(RETRY_AFTER_TRANSFER)
 }
 
