@@ -54,7 +54,10 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
     } = call;
     query.allow_only(&["delay", "deliver_at"])?;
     session.allow(Operation::Write, Resource::Topic(topic))?;
-    let (format, agreed) = (Format::of(&call.media_type)?, session.now_range_ms().ok());
+    let (format, agreed) = (
+        Format::of(&call.media_type)?,
+        session.stable_range_ms().ok(),
+    );
     let (passed_ms, now_ms) = match &agreed {
         Some(range) => (*range.start(), *range.end()),
         None => (session.now_ms(), session.now_ms()),
@@ -86,7 +89,7 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
     if agreed.is_none() && records.iter().any(has_time) {
         // A new broker needs a moment. The times must then be computed again.
         drop((records, times));
-        retrying(|| async { session.now_range_ms() }).await?;
+        retrying(|| async { session.stable_range_ms() }).await?;
         return Box::pin(produce(call, topic, partition)).await;
     }
     let (mut _memory, mut ids) = (limits.reserve(memory_of(&records))?, [None; 2]);

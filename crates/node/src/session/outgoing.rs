@@ -47,7 +47,7 @@ impl Session {
     /// # Errors
     /// `NO_LEADER` until a majority of the brokers has agreed on the time, and after a jump that
     /// only some brokers may have followed.
-    pub fn now_range_ms(&self) -> Result<RangeInclusive<i64>, ApiError> {
+    pub fn stable_range_ms(&self) -> Result<RangeInclusive<i64>, ApiError> {
         let range = self.node.clock.stable_range_ms();
         range.ok_or_else(crate::base::api_errors::time_unknown)
     }
