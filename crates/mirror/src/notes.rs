@@ -1,4 +1,7 @@
 //! Passes notes from the concurrent copies of a pass to the caller's callback.
+//!
+//! A copy waits for the report before it writes past missing records. If the mirror were killed in
+//! between, its next run would start after the gap and never report it.
 
 use tokio::sync::{mpsc, oneshot};
 
