@@ -158,6 +158,13 @@ def test_headers_count_with_their_memory(cluster):
     assert cluster.api("GET /topics/t/partitions/0/records")["next_offset"] == 4
 
 
+def test_many_records_keep_their_order_across_calls(cluster):
+    cluster.create_topic("t", 1, {})
+    offsets = cluster.post("t", *[{"value": str(number)} for number in range(20_000)])["offsets"]
+    assert [result["offset"] for result in offsets] == list(range(20_000))
+    assert cluster.command("consume", "t", "--until-end").split() == [str(number) for number in range(20_000)]
+
+
 def test_large_bodies_and_many_polls_are_refused(cluster):
     cluster.create_topic("t", 1, {})
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -5,7 +5,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use timberline_node::{Operation, OutgoingRecord, Resource, SchemaEncoder};
 use timberline_proto::error::ApiError;
-use timberline_proto::v1::{CallRegistryRequest, DescribeTopicRequest};
+use timberline_proto::v1::{CallRegistryRequest, DescribeTopicRequest, ProduceOnceResult};
 use timberline_state::delays::time::DELIVER_AT;
 
 use super::input::{Format, Input, Parsed};
@@ -17,6 +17,8 @@ use super::{Call, named};
 const PARTS: [&str; 2] = ["key", "value"];
 /// A larger body is not parsed on a network thread.
 const INLINE_BYTES_MAX: usize = 256 << 10;
+/// Nor is the response for more records written there.
+const INLINE_RECORDS_MAX: usize = 2048;
 /// Defaults can make encoded records much larger than their JSON.
 const ENCODED_BYTES_MAX: usize = 16 << 20;
 /// The memory for a record and its result, and for a header, besides their bytes.
@@ -114,6 +116,17 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
         _memory = limits.reserve(memory_of(&records))?;
     }
     let results = session.write_records(topic, records).await?;
+    match results.len() <= INLINE_RECORDS_MAX {
+        true => respond(&results, times, ids),
+        false => call.compute(move || respond(&results, times, ids)).await,
+    }
+}
+
+fn respond(
+    results: &[ProduceOnceResult],
+    times: Vec<Option<i64>>,
+    ids: [Option<i32>; 2],
+) -> Result<Reply> {
     let errors = Vec::from_iter(
         results
             .iter()

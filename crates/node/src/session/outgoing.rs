@@ -12,7 +12,9 @@ use timberline_proto::v1::{
     FindDelayTopicRequest, ProduceOnceRequest, ProduceOnceResult, ProduceRecord,
 };
 
-use super::calls::produce_once::{check_delayed, check_record, choose_partition, validate};
+use super::calls::produce_once::{
+    check_delayed, check_record, choose_partition, validate, yield_periodically,
+};
 use super::calls::{delays, queues::named};
 use super::{Flow, MetadataRetry, Operation, Session};
 use crate::registry::Encoder;
@@ -20,6 +22,8 @@ use crate::replication::partition::TopicHandle;
 
 /// Maximum size of the records in one call, which another broker may have to serve.
 const CALL_BYTES_MAX: usize = 3 << 20;
+/// A leader builds a call's batches without yielding.
+const CALL_RECORDS_MAX: usize = 8192;
 /// A record's tag and length in a request.
 const RECORD_OVERHEAD_BYTES: usize = 2;
 const LEADER_WAIT: Duration = Duration::from_secs(5);
@@ -82,6 +86,7 @@ impl Session {
                 },
             ) in records.into_iter().enumerate()
             {
+                yield_periodically(index).await;
                 let choose = || choose_partition(&self.node.topology, &topics[0], &record);
                 // Records without a key share a batch.
                 let partition = partition.unwrap_or_else(|| {
@@ -146,6 +151,7 @@ impl Session {
             },
         ) in (0..).zip(records)
         {
+            yield_periodically(index as usize).await;
             let kind = usize::from(*is_delayed);
             self.check_outgoing(&topics[kind], record)
                 .map_err(|error| ApiError {
@@ -202,6 +208,7 @@ impl Session {
             let (rest, mut bytes) = (&records[results.len()..], 0);
             let count = rest
                 .iter()
+                .take(CALL_RECORDS_MAX)
                 .take_while(|record| {
                     bytes += record.encoded_len();
                     bytes <= CALL_BYTES_MAX
@@ -215,8 +222,9 @@ impl Session {
             };
             let error = match self.call(request).await {
                 Ok(response) => {
+                    let error = response.results.iter().find_map(|at| at.error.clone());
                     results.extend(response.results);
-                    results.iter().find_map(|result| result.error.clone())
+                    error
                 }
                 // As errors of the whole call, these mean that nothing was written.
                 Err(error)

@@ -33,6 +33,14 @@ const RECORDS_MAX: usize = 100_000;
 /// Round-robin counter for records without a key or partition.
 static ROUND_ROBIN: AtomicU32 = AtomicU32::new(0);
 
+/// Lets other tasks run during a loop over a call's records. The same threads carry Raft's heartbeats.
+pub(in crate::session) async fn yield_periodically(index: usize) {
+    const RECORDS_PER_TURN: usize = 2048;
+    if (index + 1).is_multiple_of(RECORDS_PER_TURN) {
+        tokio::task::yield_now().await;
+    }
+}
+
 /// A submitted batch and its records' indexes in the request.
 struct SubmittedBatch {
     partition: i32,
@@ -87,14 +95,16 @@ pub(super) async fn produce_once(
         false => session.target_of(&topic)?,
     };
     if let Some(target) = &target {
-        for indexed in (0..).zip(&request.records) {
-            check_delayed(node, &topic, target, indexed)?;
+        for (at, record) in request.records.iter().enumerate() {
+            yield_periodically(at).await;
+            check_delayed(node, &topic, target, (at as i32, record))?;
         }
     }
     validate(node, target.as_ref().unwrap_or(&topic), &request.records).await?;
     let mut results = vec![ProduceOnceResult::default(); request.records.len()];
     let mut by_partition: BTreeMap<i32, Vec<(usize, ProduceRecord)>> = BTreeMap::new();
     for (at, record) in std::mem::take(&mut request.records).into_iter().enumerate() {
+        yield_periodically(at).await;
         let number = request
             .partition
             .unwrap_or_else(|| choose_partition(&node.topology, &topic, &record));
