@@ -2,6 +2,7 @@
 
 mod built_in;
 mod compatibility;
+mod maps;
 mod options;
 mod parse;
 mod payload;

@@ -8,6 +8,7 @@ use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, SerializeOptions, S
 use serde_json::Value;
 
 use super::Protobuf;
+use super::maps::sort_maps;
 use crate::envelope::{Envelope, read_zigzag, take, utf8, write_zigzag};
 use crate::error::{Error, Result, excerpt, fail};
 use crate::limits::{Budget, NESTING_MAX, check_output, descend};
@@ -103,10 +104,13 @@ impl Protobuf {
                 ))
             })?;
         }
-        let payload = DynamicMessage::deserialize(message.clone(), json)
+        let mut payload = DynamicMessage::deserialize(message.clone(), json)
             .map_err(Error::of)?
             .encode_to_vec();
-        check(&message, &payload).map(|()| out.extend(payload))
+        check(&message, &payload)?;
+        sort_maps(&message, &mut payload)?;
+        out.extend(payload);
+        Ok(())
     }
 }
 

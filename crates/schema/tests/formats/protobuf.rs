@@ -45,6 +45,31 @@ fn proto3(body: &str) -> String {
 }
 
 #[test]
+fn equal_maps_have_equal_bytes() {
+    let schema = parse(
+        Protobuf,
+        r#"syntax = "proto2";
+        import "google/protobuf/any.proto";
+        import "google/protobuf/struct.proto";
+        message Key {
+            map<string, Key> children = 1;
+            optional google.protobuf.Struct fields = 2;
+            optional google.protobuf.Any packed = 3;
+            optional group Inner = 4 { map<string, int32> numbers = 5; }
+        }"#,
+    );
+    let map = serde_json::json!({"a": 1, "b": 2, "c": 3, "d": 4, "e": 5});
+    let packed = serde_json::json!({"@type": "type.googleapis.com/Key", "fields": map});
+    let child = serde_json::json!({"fields": map, "packed": packed, "inner": {"numbers": map}});
+    let json = serde_json::json!({"children": {"x": child, "y": {}, "z": child}}).to_string();
+    let encode = || schema.encode(1, None, json.as_bytes()).unwrap();
+    let first = encode();
+    assert!((0..20).all(|_| encode() == first));
+    let decoded: serde_json::Value = round_trip(&schema, &json).parse().unwrap();
+    assert_eq!(decoded["children"]["z"]["inner"]["numbers"], map);
+}
+
+#[test]
 fn text_and_descriptor_are_the_same_schema() {
     assert_eq!(parse(Protobuf, SCHEMA).text(), SCHEMA);
     let tagged = proto3(
