@@ -291,7 +291,7 @@ impl Input {
             });
         }
         let is_json = |json: &RawValue| {
-            self.format == Format::Json
+            matches!(self.format, Format::Json | Format::Schema("JSON"))
                 || self.format == Format::Plain && !json.get().starts_with('"')
         };
         let key = match item
