@@ -113,6 +113,8 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
             }
         }
         records = call.compute(move || encode(records, &encoders)).await?;
+        // The request must not be refused for its own earlier reservation.
+        drop(_memory);
         _memory = limits.reserve(memory_of(&records))?;
     }
     let results = session.write_records(topic, records).await?;
