@@ -31,6 +31,12 @@ pub(crate) fn user_agent(headers: &HeaderMap) -> &str {
         .unwrap_or_default()
 }
 
+/// Whether the user agent is a browser's. PowerShell's has the same prefix.
+pub(crate) fn is_browser(headers: &HeaderMap) -> bool {
+    let agent = user_agent(headers);
+    agent.starts_with("Mozilla/") && !agent.contains("PowerShell/")
+}
+
 /// Authenticates the caller if the request has credentials.
 ///
 /// # Errors

@@ -181,8 +181,7 @@ fn check_headers(
     may_change: bool,
 ) -> Result<(), Refusal> {
     // Only a browser can be misled by DNS rebinding. Other clients use the names of load balancers.
-    let is_browser =
-        login::user_agent(headers).starts_with("Mozilla/") || headers.contains_key(header::ORIGIN);
+    let is_browser = login::is_browser(headers) || headers.contains_key(header::ORIGIN);
     if is_browser && let Err(error) = console::check_host(config, headers) {
         return Err(Refusal(40301, error.message));
     }

@@ -188,7 +188,7 @@ fn check_browser(node: &Node, headers: &HeaderMap) -> Result<()> {
         return Err(Reply::error(40301, "a web page cannot use this API"));
     }
     // Only a browser can be misled by DNS rebinding. Other clients use the names of load balancers.
-    match login::user_agent(headers).starts_with("Mozilla/") {
+    match login::is_browser(headers) {
         true => console::check_host(node.config(), headers)
             .map_err(|error| Reply::error(40301, error.message)),
         false => Ok(()),
