@@ -68,6 +68,40 @@ def test_records_are_encoded_with_schemas(cluster):
     assert "type" in cluster.api(request, known | {"records": [valid]}, 422, **v2("avro"))["message"]
 
 
+def test_a_key_with_a_json_schema_loses_its_whitespace(cluster):
+    cluster.create_topic("t", 1, {})
+    cluster.api("POST /topics/t", {"key_schema": "{}", "records": [{"key": {"a": ["ü", 1]}}]}, **v2("jsonschema"))
+    assert read(cluster, "t")[0].key()[5:] == '{"a":["ü",1]}'.encode()
+
+
+def test_a_request_is_not_refused_for_its_own_memory(cluster):
+    cluster.create_topic("t", 1, {})
+    records = [{"value": 1, "headers": [{"key": ""}] * 3}] * 100_000
+    assert len(cluster.api("POST /topics/t", {"value_schema": '"int"', "records": records}, **v2("avro"))["offsets"]) == len(records)
+
+
+def test_only_browsers_are_held_to_the_consoles_host_names(cluster):
+    for agent, status in [
+        ("Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0", 403),
+        ("Mozilla/5.0 (Windows NT 10.0; Microsoft Windows 10.0.19045; en-US) PowerShell/7.4.0", 200),
+    ]:
+        cluster.api("GET /topics", None, status, Host="balancer.invalid", **{"User-Agent": agent})
+
+
+def test_the_description_gives_times_and_offsets_64_bits(cluster):
+    def integers(name, value):
+        if isinstance(value, dict) and "integer" in value.get("type", ""):
+            yield name, value.get("format")
+        if isinstance(value, dict | list):
+            for key, child in value.items() if isinstance(value, dict) else enumerate(value):
+                yield from integers(str(key), child)
+
+    found = list(integers("", cluster.api("GET /openapi.json")["components"]["schemas"]))
+    assert ("timestamp_ms", "int64") in found
+    for name, width in found:
+        assert width == "int64" or width == "int32" and not name.endswith(("_ms", "_at", "offset")), name
+
+
 def test_one_invalid_record_fails_the_request(cluster):
     cluster.with_delays("t")
     for flawed in [{"delay": 10}, {"delay": "10M"}, {"dealy": "1s"}, {"deliver_at": now_ms() // 1000}, {"deliver_at": "2099-01-01T00:00:00"}, []]:
