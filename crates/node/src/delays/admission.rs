@@ -2,7 +2,9 @@
 
 use timberline_proto::detail;
 use timberline_proto::error::ApiError;
-use timberline_record::{BatchHeader, Record};
+use timberline_record::{
+    BATCH_HEADER_LEN, BatchBuilder, BatchHeader, BatchOptions, Limits, Record,
+};
 use timberline_state::delays::schedule::WAITING_MAX;
 use timberline_state::delays::time;
 use timberline_storage::SequenceCheck;
@@ -11,6 +13,23 @@ use super::Delays;
 use super::log::{RECORD_BYTES_MAX, is_progress, size_of, time_of};
 use super::scheduler::Scheduler;
 use crate::replication::partition::{Partition, TopicHandle};
+
+/// Whether the record can be delivered, and a batch with only this record is within the limit.
+fn fits(record: &Record, batch_bytes_max: usize) -> bool {
+    let is_small = || {
+        let mut batch = BatchBuilder::with_options(BatchOptions {
+            limits: Limits::stored(),
+            ..BatchOptions::default()
+        });
+        let (key, value) = (record.key.as_deref(), record.value.as_deref());
+        let built = batch
+            .append(0, key, value, &record.headers)
+            .and_then(|()| batch.build(None));
+        built.is_ok_and(|batch| batch.bytes().len() <= batch_bytes_max)
+    };
+    let bound = size_of(record);
+    bound <= RECORD_BYTES_MAX && (BATCH_HEADER_LEN + bound <= batch_bytes_max || is_small())
+}
 
 impl Scheduler {
     /// The end offset up to which the partition cannot be full, even if each offset that is not
@@ -83,7 +102,7 @@ impl Delays {
         let checked = match time_of(record) {
             Err(flaw) => Err(flaw),
             _ if is_progress(record) => Err("only the broker writes progress records".to_owned()),
-            _ if size_of(record) > bytes_max => Err(format!(
+            _ if !fits(record, config.max_message_bytes) => Err(format!(
                 "without compression, it exceeds the target's limit of {bytes_max} bytes"
             )),
             _ if config.compaction.is_some() && record.key.is_none() => {
