@@ -241,6 +241,10 @@ impl Delays {
     pub(crate) fn write_metrics(&self, text: &mut Text) {
         let schedulers = Vec::from_iter(self.schedulers.lock().values().cloned());
         let all = Vec::from_iter(schedulers.iter().map(|at| at.status()));
+        let delivered = self.delivered_records.load(Ordering::Relaxed);
+        if delivered > 0 || !all.is_empty() {
+            text.unlabeled(&DELAY_DELIVERED, delivered);
+        }
         let Some(overdue_ms) = all.iter().map(|at| at.overdue_ms).max() else {
             return;
         };
@@ -251,9 +255,5 @@ impl Delays {
         if waiting.is_some() || overdue_ms > 0 {
             text.unlabeled(&DELAY_OVERDUE, overdue_ms as f64 / 1000.0);
         }
-        text.unlabeled(
-            &DELAY_DELIVERED,
-            self.delivered_records.load(Ordering::Relaxed),
-        );
     }
 }
