@@ -111,11 +111,13 @@ pub fn restore_topics(
         let config = topic.config.clone().into_iter().collect();
         super::registry::check_topic(table, &config, 1)?;
         super::delays::check_level(table, &config)?;
-        // The original may have delivered the copy's records.
-        if restore.cluster.is_none() && !restore.replaces_topics && target_of(&config).is_some() {
-            topic
-                .config
-                .extend([PAUSED, RESTORED].map(|key| (key.to_owned(), true.to_string())));
+        if restore.cluster.is_none() && !restore.replaces_topics {
+            super::delays::check_name(table, &topic.name, &config)?;
+            // The original may have delivered the copy's records.
+            if target_of(&config).is_some() {
+                let flags = [PAUSED, RESTORED].map(|key| (key.to_owned(), true.to_string()));
+                topic.config.extend(flags);
+            }
         }
         if let Some(own) = table
             .topic_named(&topic.name)

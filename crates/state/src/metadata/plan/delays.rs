@@ -107,6 +107,34 @@ pub(super) fn check_level(table: &Table, config: &Explicit) -> Result<(), ApiErr
     }
 }
 
+fn conflicting(explicit: &Explicit, conflict: &str) -> Result<(), ApiError> {
+    let key = target_of(explicit).map_or(DELAY, |_| TARGET);
+    invalid(key, format!("a topic cannot have {key} if it {conflict}"))
+}
+
+/// Checks a topic's delays against the queues and delay topics that refer to its name.
+pub(super) fn check_name(table: &Table, name: &str, explicit: &Explicit) -> Result<(), ApiError> {
+    let delivery = DeliverySettings::of(explicit, None);
+    if !delivery.is_used() {
+        return Ok(());
+    }
+    let gets_dead_letters = table.configured_groups().any(|group| {
+        table
+            .group_config(group)
+            .settings
+            .dead_letter_topic
+            .as_deref()
+            == Some(name)
+    });
+    if gets_dead_letters {
+        return conflicting(explicit, "receives a queue's dead letters");
+    }
+    if delivery.target.is_some() && delay_topics_of(table, name).next().is_some() {
+        return conflicting(explicit, "is a delivery target itself");
+    }
+    Ok(())
+}
+
 /// Checks a topic's configuration and partition count as they are after a change.
 pub(super) fn check_topic(
     table: &Table,
@@ -126,14 +154,7 @@ pub(super) fn check_topic(
     if !delivery.is_used() {
         return Ok(());
     }
-    let gets_dead_letters = table.configured_groups().any(|group| {
-        table
-            .group_config(group)
-            .settings
-            .dead_letter_topic
-            .as_deref()
-            == Some(name)
-    });
+    check_name(table, name, explicit)?;
     let mut conflicts = vec![
         (
             explicit
@@ -145,7 +166,6 @@ pub(super) fn check_topic(
             explicit.contains_key(ROLE),
             "belongs to the schema registry",
         ),
-        (gets_dead_letters, "receives a queue's dead letters"),
     ];
     if target.is_some() {
         conflicts.extend([
@@ -162,15 +182,11 @@ pub(super) fn check_topic(
                 "validates schemas; its target's validation applies",
             ),
             (delivery.delay_ms > 0, "has delivery.delay.ms"),
-            (
-                target == Some(name) || delay_topics_of(table, name).next().is_some(),
-                "is a delivery target itself",
-            ),
+            (target == Some(name), "is a delivery target itself"),
         ]);
     }
     if let Some((_, conflict)) = conflicts.iter().find(|(applies, _)| *applies) {
-        let key = target.map_or(DELAY, |_| TARGET);
-        return invalid(key, format!("a topic cannot have {key} if it {conflict}"));
+        return conflicting(explicit, conflict);
     }
     // A paused copy may precede its target, or exist beside its original.
     let Some(target) = target.filter(|_| !delivery.is_paused) else {
