@@ -69,7 +69,9 @@ impl DeletionWatch {
                 data.partition_index,
             );
             let effect = match self.is_delay_topic {
-                true => "may deliver those that were cancelled, unless you run",
+                true => {
+                    "keeps them while it is paused, and may deliver those that were cancelled, unless you run"
+                }
                 false => "keeps them until its retention removes them, or",
             };
             notes.push(format!("the source has deleted its records before offset {source_start}; the copy {effect} `timberline topic trim {topic} --partition {number} --before {start}`"));
