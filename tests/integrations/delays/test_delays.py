@@ -148,6 +148,26 @@ def test_an_unsuitable_target_is_reported_during_a_pause(cluster):
     cluster.post("t", {"delay": "1h"})
 
 
+def test_a_delay_topic_has_exactly_the_size_limit_of_its_target(cluster):
+    cluster.with_delays("t", 1, {"max.message.bytes": 10_000})
+    client, accepted = producer(cluster, linger_ms=0), {"t": [], "t-delayed": []}
+    for topic, outcomes in accepted.items():
+        for size in range(9880, 9940):
+            client.produce(topic, b"x" * size, headers=after(0), on_delivery=lambda error, _, outcomes=outcomes: outcomes.append(not error))
+            assert client.flush(30) == 0
+    assert accepted["t-delayed"] == accepted["t"]
+    assert set(accepted["t"]) == {True, False}
+
+
+def test_the_count_of_deliveries_outlasts_the_leadership(cluster):
+    cluster.with_delays("t")
+    cluster.post("t", {"value": "a", "delay": "1ms"})
+    cluster.await_values("t", "a")
+    cluster.command("topic", "delete", "t-delayed", "--yes")
+    wait_for("the scheduler's end", lambda: "timberline_delay_waiting" not in http_get(cluster.port(1, HTTP), "/metrics"))
+    assert "timberline_delay_delivered_records_total 1\n" in http_get(cluster.port(1, HTTP), "/metrics")
+
+
 def test_a_distant_time_is_not_taken_for_another_unit(cluster):
     cluster.with_delays("t")
     assert "centuries" in cluster.run("produce", "t", "--delay", "400y", stdin="distant").stderr
@@ -277,6 +297,16 @@ def test_a_restore_sets_no_size_limit_on_a_delay_topic(start, tmp_path_factory):
     restored.command("cluster", "restore", stores[0].as_uri(), "--force")
     restored.command("delay", "resume", "t")
     restored.await_values("t", "first", "second")
+
+
+def test_a_restore_gives_no_delay_to_a_dead_letter_topic(start, tmp_path):
+    cluster = start(1, {"tier.url": tmp_path, "backup.pause_max": "1s"})
+    cluster.create_topic("slow", 1, {"delivery.delay.ms": 1000})
+    cluster.command("queue", "create", "q", "--dead-letters", "dead")
+    wait_for("a restore point", lambda: cluster.run("backup", "create").returncode == 0)
+    cluster.command("topic", "delete", "dead", "--yes")
+    assert "dead letters" in cluster.run("topic", "restore", "slow", "--as", "dead").stderr
+    cluster.command("topic", "restore", "slow", "--as", "other")
 
 
 def test_the_health_report_names_each_topic(cluster):
