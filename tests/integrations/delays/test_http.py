@@ -10,6 +10,7 @@ import ssl
 import subprocess
 import sys
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection, HTTPSConnection
@@ -137,6 +138,19 @@ def test_any_broker_serves_a_job(start):
     assert "may have jobs" in cluster.api("POST /queues/single/receive", {"wait_ms": 2000}, 503)["message"]
     cluster.kill(2)
     assert cluster.post("q", {}, status=503)["offsets"][0]["error"]
+
+
+def test_partitions_with_a_backlog_take_turns(cluster):
+    cluster.create_topic("jobs", 8, {})
+    cluster.api("PUT /queues/jobs")
+    cluster.post("jobs", *[{"partition": partition} for partition in range(8)] * 400)
+    served = Counter()
+    for _ in range(400):
+        [job] = cluster.api("POST /queues/jobs/receive", {"wait_ms": 20_000})["records"]
+        cluster.api("POST /queues/jobs/acknowledge", {"records": [{"receipt": job["receipt"]}]})
+        served[job["partition"]] += 1
+    # Each expects 50, with a standard deviation below 7.
+    assert all(served[partition] >= 10 for partition in range(8)), served
 
 
 def test_a_queue_gets_its_deleted_topic_back(cluster):

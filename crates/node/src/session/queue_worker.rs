@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rand::seq::IndexedRandom;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
 use timberline_state::groups::limits::is_id;
@@ -67,8 +68,8 @@ pub struct QueueWorker {
     wanted: BTreeSet<Key>,
     /// Also includes unwanted partitions in which the worker holds records.
     attached: BTreeMap<Key, Arc<SharePartition>>,
-    /// The last partition that had records. The next fetch begins after it.
-    served: Key,
+    /// The last partition that had records. The next fetch begins after it, or else after a random one.
+    served: Option<Key>,
     /// Describes the worker to operators.
     name: Arc<str>,
     presence: Arc<Presence>,
@@ -161,7 +162,7 @@ impl Session {
             topics: None,
             wanted: BTreeSet::new(),
             attached: BTreeMap::new(),
-            served: Key::default(),
+            served: Some(Key::default()),
             name: format!("{client} at {}", self.caller.address).into(),
             presence: self.node.queues.workers.of(group, member),
             revoked: Vec::new(),
@@ -288,6 +289,11 @@ impl QueueWorker {
         }
     }
 
+    /// Keeps workers that fetch only once from all preferring the same partition.
+    pub(super) fn start_at_random(&mut self) {
+        self.served = None;
+    }
+
     /// Follows the leadership of a gRPC worker's topics.
     fn follow_topics(&mut self, session: &Session) -> Result<(), ApiError> {
         let Some(topics) = &self.topics else {
@@ -364,7 +370,10 @@ impl QueueWorker {
         let mut final_attempt = None;
         let (mut records, mut bytes) = (0, 0);
         let mut keys: Vec<Key> = self.wanted.iter().copied().collect();
-        let first = keys.partition_point(|key| *key <= self.served);
+        self.served = self
+            .served
+            .or_else(|| keys.choose(&mut rand::rng()).copied());
+        let first = keys.partition_point(|key| Some(*key) <= self.served);
         keys.rotate_left(first);
         let mut authorized: Option<Arc<TopicHandle>> = None;
         for key in keys {
@@ -404,7 +413,7 @@ impl QueueWorker {
             };
             if locked.count() > 0 {
                 (records, bytes) = (records + locked.count(), bytes + locked.locked.bytes);
-                self.served = key;
+                self.served = Some(key);
                 isolation.record_delivery(self.id, &share);
                 pass.fetched.push((key, Ok(locked)));
             }

@@ -62,9 +62,10 @@ pub(in crate::session::calls) async fn receive(
         let topic = session.topic(Operation::Read, Some(&named(&request.topic)))?;
         let numbers = 0..topic.partition_count() as i32;
         let leaders = numbers.filter_map(|number| topology.leader_of(topic.id, number));
-        let leaders: BTreeSet<i32> = leaders.map(|(_, broker)| broker).collect();
-        let mut leaders = Vec::from_iter(leaders);
+        // A broker that leads more partitions comes first more often.
+        let (mut leaders, mut seen) = (Vec::from_iter(leaders.map(|at| at.1)), BTreeSet::new());
         leaders.shuffle(&mut rand::rng());
+        leaders.retain(|leader| seen.insert(*leader));
         let mut failure = Some(topology.not_leader(topic.id, 0, None));
         for &leader in &leaders {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -146,6 +147,7 @@ async fn receive_locally(
 ) -> Result<ReceiveResponse, ApiError> {
     let mut worker = session.worker_for(&request.group_id, "", vec![request.topic.clone()])?;
     worker.keep_locks();
+    worker.start_at_random();
     let limits = QueueLimits {
         max_records: request.max_records.clamp(1, RECORDS_MAX).into(),
         completes_batches: false,
