@@ -200,6 +200,19 @@ def test_logins_and_acls_apply(cluster, tmp_path):
             assert (send(producer(cluster, **sasl), "t-delayed", "a")[0] is None) == (status == 200)
 
 
+def test_creating_a_queue_reveals_no_hidden_topic(cluster, tmp_path):
+    cluster.create_topic("present", 1, {})
+    cluster.run("user", "create", "worker", "--password-stdin", stdin="pencil")
+    cluster.command("acl", "add", "worker", "read", "topic:jobs", "group:jobs")
+    context, messages = ssl.create_default_context(cafile=cluster.enforce_acls(tmp_path)), set()
+    login = {"Authorization": "Basic " + base64.b64encode(b"worker:pencil").decode()}
+    for name in ("present", "absent"):
+        with closing(HTTPSConnection("127.0.0.1", cluster.api_port(), context=context)) as client:
+            client.request("PUT", "/queues/jobs", json.dumps({"dead_letters": name}), login)
+            messages.add(json.load(client.getresponse())["message"].replace(name, "NAME"))
+    assert messages == {"no ACL allows worker to describe topic NAME"}
+
+
 def test_headers_count_with_their_memory(cluster):
     cluster.create_topic("t", 1, {})
     cluster.post("t", *[{"headers": [{"key": ""}] * 4000}] * 10)

@@ -64,6 +64,8 @@ fn unless<T>(reason: Reason, result: Result<T, ApiError>) -> Result<Option<T>, A
 }
 
 async fn ensure_topic(call: &Call<'_>, name: &str) -> Result<(), ApiError> {
+    call.session
+        .allow(Operation::Describe, Resource::Topic(name))?;
     if call.session.topic_id(name).is_none() {
         // The records of a deleted target wait for the same partitions.
         let cluster = call.session.overview()?;
