@@ -17,7 +17,7 @@ use super::{Call, named};
 const PARTS: [&str; 2] = ["key", "value"];
 /// A larger body is not parsed on a network thread.
 const INLINE_BYTES_MAX: usize = 256 << 10;
-/// Nor is the response for more records written there.
+/// The response for more records is not serialized on a network thread.
 const INLINE_RECORDS_MAX: usize = 2048;
 /// Defaults can make encoded records much larger than their JSON.
 const ENCODED_BYTES_MAX: usize = 16 << 20;

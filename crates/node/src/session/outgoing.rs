@@ -22,7 +22,7 @@ use crate::replication::partition::TopicHandle;
 
 /// Maximum size of the records in one call, which another broker may have to serve.
 const CALL_BYTES_MAX: usize = 3 << 20;
-/// A leader builds a call's batches without yielding.
+/// Maximum number of records in one call, whose batches the leader builds without yielding.
 const CALL_RECORDS_MAX: usize = 8192;
 /// A record's tag and length in a request.
 const RECORD_OVERHEAD_BYTES: usize = 2;

@@ -68,7 +68,7 @@ pub struct QueueWorker {
     wanted: BTreeSet<Key>,
     /// Also includes unwanted partitions in which the worker holds records.
     attached: BTreeMap<Key, Arc<SharePartition>>,
-    /// The last partition that had records. The next fetch begins after it, or else after a random one.
+    /// The last partition that had records. The next fetch begins after it. `None` selects one at random.
     served: Option<Key>,
     /// Describes the worker to operators.
     name: Arc<str>,
