@@ -29,3 +29,21 @@ need_python_client() {
         missing "no Kafka client for Python: $(tail -n 1 <<<"$output")"
     echo "$client" >"$home/installed"
 }
+
+# need_requirements DIRECTORY: installs the test's requirements.txt in a virtual environment.
+need_requirements() {
+    local output
+    ! cmp -s "$HERE/requirements.txt" "$1/installed" || return 0
+    output=$(python3 -m venv "$1" 2>&1 && "$1/bin/pip" install -q --disable-pip-version-check --only-binary :all: -r "$HERE/requirements.txt" 2>&1) ||
+        missing "no Python packages: $(tail -n 1 <<<"$output")"
+    cp "$HERE/requirements.txt" "$1/installed"
+}
+
+# need_conda DIRECTORY PACKAGE…: installs programs from conda-forge in DIRECTORY/bin.
+need_conda() {
+    local output
+    ! grep -qsxF "${*:2}" "$1/installed" || return 0
+    command -v micromamba >/dev/null || missing "no micromamba"
+    output=$(micromamba create -q -y -p "$1" -c conda-forge "${@:2}" 2>&1) || missing "cannot install ${*:2}: $(tail -n 1 <<<"$output")"
+    echo "${*:2}" >"$1/installed"
+}

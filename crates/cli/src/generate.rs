@@ -122,6 +122,7 @@ const KUBERNETES: &[EmbeddedFile] = files![
     "kubernetes/timberline/files/timberline.rules.yml",
     "kubernetes/timberline/templates/NOTES.txt",
     "kubernetes/timberline/templates/_names.tpl",
+    "kubernetes/timberline/templates/_settings.tpl",
     "kubernetes/timberline/templates/_tier.tpl",
     "kubernetes/timberline/templates/certificates.yaml",
     "kubernetes/timberline/templates/monitoring.yaml",

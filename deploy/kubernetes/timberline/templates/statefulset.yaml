@@ -2,11 +2,7 @@
 {{- include "timberline.tierCheck" . -}}
 {{- $tierVolumes := include "timberline.tierVolumes" . | fromYamlArray -}}
 {{- $name := include "timberline.name" . -}}
-{{- $domain := include "timberline.domain" . -}}
-{{- $seeds := list -}}
-{{- range $number := untilStep 1 (add1 .Values.seeds | int) 1 -}}
-{{- $seeds = append $seeds (printf "%s-%d.%s:7072" $name $number $domain) -}}
-{{- end -}}
+{{- $variables := include "timberline.env" . | fromYamlArray -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -77,53 +73,14 @@ spec:
           image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           # An empty rack is refused: a pod without the label fails loudly instead of counting as a rack of its own.
-          args: [server, --rack, $(RACK)]
+          args:
+            - server
+            - --rack
+            - $(RACK)
+            {{- with include "timberline.settingFlags" . }}{{ trim . | nindent 12 }}{{ end }}
           env:
-            - name: POD_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: RACK
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['{{ .Values.rack.label }}']"}}
-            - name: TIMBERLINE_BROKER__ID
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
-            - {name: TIMBERLINE_STORAGE__DATA_DIR, value: /data/broker}
-            - {name: TIMBERLINE_CLUSTER__SEEDS, value: {{ join "," $seeds | quote }}}
-            - {name: TIMBERLINE_LISTEN__GRPC, value: "0.0.0.0:7071"}
-            - {name: TIMBERLINE_LISTEN__PEER, value: "0.0.0.0:7072"}
-            - {name: TIMBERLINE_LISTEN__HTTP, value: "0.0.0.0:7073"}
-            - {name: TIMBERLINE_LISTEN__KAFKA, value: "0.0.0.0:9092"}
-            {{- if (.Values.registry).enabled }}
-            - {name: TIMBERLINE_KAFKA__REGISTRY_LISTEN, value: "0.0.0.0:8081"}
-            {{- end }}
-            {{- if (.Values.rest).enabled }}
-            - {name: TIMBERLINE_KAFKA__REST_LISTEN, value: "0.0.0.0:8082"}
-            {{- end }}
-            - {name: TIMBERLINE_LISTEN__GRPC_ADVERTISE, value: "$(POD_NAME).{{ $domain }}:7071"}
-            - {name: TIMBERLINE_LISTEN__PEER_ADVERTISE, value: "$(POD_NAME).{{ $domain }}:7072"}
-            - {name: TIMBERLINE_LISTEN__KAFKA_ADVERTISE, value: "$(POD_NAME).{{ $domain }}:9092"}
-            # Without `security.enabled` whoever reaches the ports may do everything: a NetworkPolicy says who that is. Probes are always plain.
-            - {name: TIMBERLINE_LISTEN__INSECURE, value: "true"}
-            {{- if .Values.security.enabled }}
-            - {name: TIMBERLINE_TLS__CERTIFICATE_FILE, value: /certificates/broker.pem}
-            - {name: TIMBERLINE_TLS__KEY_FILE, value: /certificates/broker.key}
-            - {name: TIMBERLINE_TLS__CA_FILE, value: /certificates/ca.pem}
-            - {name: TIMBERLINE_TLS__CLIENT_CERTIFICATES, value: "false"}
-            - {name: TIMBERLINE_TLS__GRPC, value: required}
-            - {name: TIMBERLINE_TLS__KAFKA, value: required}
-            - {name: TIMBERLINE_TLS__PEER, value: required}
-            - {name: TIMBERLINE_TLS__HTTP, value: optional}
-            - {name: TIMBERLINE_ACCESS__MODE, value: enforce}
-            - {name: TIMBERLINE_ACCESS__SUPER_USERS, value: admin}
-            - {name: TIMBERLINE_ACCESS__METRICS_USERS, value: prometheus}
-            # For commands in the pod, the roll gate among them.
-            - {name: TIMBERLINE_TLS_CA, value: /certificates/ca.pem}
-            - {name: TIMBERLINE_TLS_CERTIFICATE, value: /certificates/admin.pem}
-            - {name: TIMBERLINE_TLS_KEY, value: /certificates/admin.key}
-            {{- end }}
-            - {name: TIMBERLINE_LOGGING__FORMAT, value: json}
-            - {name: TIMBERLINE_SHUTDOWN__DRAIN_TIMEOUT, value: {{ .Values.drainTimeout | quote }}}
-            {{- with include "timberline.tierEnv" . }}{{ trim . | nindent 12 }}{{ end }}
-            {{- range $key, $value := .Values.config }}
-            - {name: TIMBERLINE_{{ $key | replace "." "__" | upper }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
+            {{- range $variables }}
+            - {{ toJson . }}
             {{- end }}
           ports:
             - {name: grpc, containerPort: 7071}
