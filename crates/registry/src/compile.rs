@@ -8,9 +8,13 @@ use timberline_schema::{Reference, References, Schema, SchemaId, excerpt};
 use crate::access::{Access, Right};
 use crate::definition::Definition;
 use crate::error::{Error, Result, fail};
-use crate::state::State;
+use crate::state::{State, Stored};
 
 const CACHE_BYTES_MAX: usize = 64 << 20;
+
+fn is_printed_here(stored: &Stored, parsed: &Schema) -> bool {
+    !stored.has_foreign_maps && stored.definition.text == parsed.text()
+}
 
 impl State {
     /// `check` gets each subject before it is looked up.
@@ -62,15 +66,12 @@ impl State {
         if let Some(known) = self.compiled.lock().schemas.get(&id) {
             return Ok(Arc::clone(known));
         }
-        let schema = Arc::new(
-            self.parse(
-                &self
-                    .schemas
-                    .get(&id)
-                    .ok_or_else(Error::no_schema)?
-                    .definition,
-            )?,
-        );
+        let stored = self.schemas.get(&id).ok_or_else(Error::no_schema)?;
+        let mut schema = self.parse(&stored.definition)?;
+        if is_printed_here(stored, &schema) {
+            schema.count_maps();
+        }
+        let schema = Arc::new(schema);
         let mut cache = self.compiled.lock();
         if cache.schemas.put(id, Arc::clone(&schema)).is_none() {
             cache.bytes += schema.memory_bytes();
@@ -82,6 +83,16 @@ impl State {
             cache.bytes -= evicted.memory_bytes();
         }
         Ok(schema)
+    }
+
+    /// The text to serve, if clients would derive wrong message indexes from the stored one.
+    pub(crate) fn text_with_placeholders(&self, id: i32) -> Option<String> {
+        let stored = self
+            .schemas
+            .get(&id)
+            .filter(|stored| stored.definition.has_maps())?;
+        let schema = self.schema(id).ok()?;
+        is_printed_here(stored, &schema).then(|| schema.text_with_placeholders())?
     }
 
     /// Parses the schemas of all versions that are not deleted, and describes the first invalid one.

@@ -102,6 +102,12 @@ impl Definition {
         parsed(self.metadata.as_ref())
     }
 
+    /// Whether this may be a Protobuf schema with a map or a group, in a registry's layout.
+    pub(crate) fn has_maps(&self) -> bool {
+        self.format == Format::Protobuf
+            && (self.text.contains("map<") || self.text.contains(" group "))
+    }
+
     pub(crate) fn has_contract(&self) -> bool {
         self.metadata.is_some() || self.rule_set.is_some()
     }

@@ -36,6 +36,9 @@ pub(crate) struct Registration {
     pub(crate) id: i32,
     /// Stored only if it is not the definition's own, as after an import.
     pub(crate) guid: Option<u128>,
+    /// Whether the schema has Protobuf maps and is known to come from another registry, whose
+    /// message indexes it keeps. Its record then states the GUID, although that can be computed.
+    pub(crate) has_foreign_maps: bool,
     pub(crate) definition: Definition,
     pub(crate) is_deleted: bool,
 }
@@ -97,17 +100,25 @@ impl Key {
 
 impl Registration {
     pub(crate) fn decode(json: &Value) -> Result<Registration, String> {
+        let (id, guid) = (
+            number(json, "id")?,
+            json["guid"].as_str().and_then(parse_guid),
+        );
+        let definition = Definition::from_json(json).map_err(|error| error.message)?;
         Ok(Registration {
-            id: number(json, "id")?,
-            guid: json["guid"].as_str().and_then(parse_guid),
-            definition: Definition::from_json(json).map_err(|error| error.message)?,
+            id,
+            guid,
+            has_foreign_maps: definition.has_maps() && guid == Some(definition.guid()),
+            definition,
             is_deleted: json["deleted"] == true,
         })
     }
 
     pub(crate) fn encode(&self, subject: &str, version: i32) -> Value {
         let mut json = json!({"subject": subject, "version": version, "id": self.id});
-        if let Some(guid) = self.guid.filter(|guid| *guid != self.definition.guid()) {
+        let computed = self.definition.guid();
+        let guid = self.guid.unwrap_or(computed);
+        if guid != computed || self.has_foreign_maps {
             json["guid"] = SchemaId::Guid(guid).to_string().into();
         }
         for (name, value) in self.definition.to_json() {

@@ -79,6 +79,8 @@ pub(crate) struct Version {
 pub(crate) struct Stored {
     pub(crate) definition: Definition,
     pub(crate) guid: u128,
+    /// See [`Registration::has_foreign_maps`].
+    pub(crate) has_foreign_maps: bool,
     /// The subjects and versions that have this schema.
     pub(crate) uses: BTreeSet<(String, i32)>,
     /// Without and with normalization.
@@ -143,6 +145,7 @@ impl State {
         let Registration {
             id,
             guid,
+            has_foreign_maps,
             definition,
             is_deleted,
         } = new;
@@ -180,6 +183,7 @@ impl State {
             Stored {
                 definition,
                 guid,
+                has_foreign_maps,
                 uses: BTreeSet::new(),
                 identities: Default::default(),
             }

@@ -82,9 +82,7 @@ impl Schema {
     pub fn normalized_text(&self) -> Result<String> {
         match &self.parsed {
             Parsed::Avro(avro) => avro.check_defaults().map(|()| avro.text.clone()),
-            Parsed::Protobuf(protobuf) if protobuf.has_undeclared_options() => {
-                Ok(protobuf.text.clone())
-            }
+            Parsed::Protobuf(protobuf) => Ok(protobuf.normalized_text()),
             _ => Ok(self.identity(true)),
         }
     }
@@ -92,10 +90,42 @@ impl Schema {
     /// A text that is equal for equal schemas, whatever their key order and spelling of names.
     pub fn identity(&self, is_normalized: bool) -> String {
         match &self.parsed {
-            Parsed::Protobuf(protobuf) => protobuf.qualified_text(is_normalized),
+            Parsed::Protobuf(protobuf) => protobuf.identity(is_normalized),
             _ if has_inexact_number(self.text()) => self.text().to_owned(),
             _ => parse_json(self.text().as_bytes())
                 .map_or_else(|_| self.text().to_owned(), with_sorted_keys),
+        }
+    }
+
+    /// Gives the entry type of each Protobuf `map<>` a message index, as serializers do by default.
+    /// After parsing, only the messages that the text declares have one.
+    pub fn count_maps(&mut self) {
+        if let Parsed::Protobuf(protobuf) = &mut self.parsed {
+            protobuf.count_maps();
+        }
+    }
+
+    /// Gives no map a message index, as Java's serializer does if it normalizes. A descriptor is
+    /// not changed, because the serializers that send one always count maps.
+    pub fn skip_maps(&mut self) {
+        if let Parsed::Protobuf(protobuf) = &mut self.parsed {
+            protobuf.skip_maps();
+        }
+    }
+
+    /// Whether both are Protobuf schemas that differ at most in the message indexes of their maps.
+    pub fn differs_only_in_map_indexes(&self, other: &Schema, is_normalized: bool) -> bool {
+        matches!((&self.parsed, &other.parsed), (Parsed::Protobuf(one), Parsed::Protobuf(other))
+            if one.identity_without_maps_counted(is_normalized)
+                == other.identity_without_maps_counted(is_normalized))
+    }
+
+    /// If a Protobuf map shifts the index of a nested message, a text in which an empty message
+    /// occupies the map's index.
+    pub fn text_with_placeholders(&self) -> Option<String> {
+        match &self.parsed {
+            Parsed::Protobuf(protobuf) => protobuf.text_with_placeholders(),
+            _ => None,
         }
     }
 

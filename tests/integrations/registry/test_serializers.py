@@ -123,3 +123,22 @@ def test_other_languages_work_while_brokers_are_killed(start, language):
     # kafkajs repeats a record whose acknowledgement was lost.
     assert {value["n"] for value in decoded(cluster, "events")} == set(range(count))
     assert len(cluster.rest("GET", "/subjects/events-value/versions")) == count
+
+
+@pytest.mark.parametrize("normalize", [False, True])
+def test_nested_messages_keep_their_type_between_maps(cluster, normalize):
+    def numbers(*names):
+        return [Field(name=name, number=number, type="TYPE_INT32", label="LABEL_OPTIONAL") for number, name in enumerate(names, 1)]
+
+    names, pool, order = ["Paid", "Refunded", "Closed"], descriptor_pool.DescriptorPool(), descriptor_pb2.DescriptorProto(name="Order")
+    for number, name in enumerate(names, 1):
+        order.field.add(name=name.lower(), number=number, label="LABEL_REPEATED", type="TYPE_MESSAGE", type_name=f".Order.{name}Entry")
+        order.nested_type.add(name=f"{name}Entry", field=numbers("key", "value"), options={"map_entry": True})
+        order.nested_type.add(name=name, field=numbers(name))
+    pool.Add(descriptor_pb2.FileDescriptorProto(name="order.proto", syntax="proto3", message_type=[order]))
+    cluster.create_topic("t", 1, CONTENT)
+    for name in names:
+        kind = message_factory.GetMessageClass(pool.FindMessageTypeByName(f"Order.{name}"))
+        serializer = ProtobufSerializer(kind, SchemaRegistryClient({"url": cluster.urls()}), {"normalize.schemas": normalize})
+        assert send(producer(cluster), "t", serializer(kind(**{name: 70}), SerializationContext("t", "value"))) == [None]
+    assert decoded(cluster, "t") == [{name: 70} for name in names]

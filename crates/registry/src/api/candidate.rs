@@ -1,5 +1,6 @@
 //! The schema in a request: finding an equal one, and checking its compatibility.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -49,7 +50,12 @@ impl Call<'_> {
     }
 
     pub(super) fn candidate(&self, subject: &str, mut definition: Definition) -> Result<Candidate> {
-        let parsed = self.state.parse(&definition)?;
+        let mut parsed = self.state.parse(&definition)?;
+        // A serializer does not know the subject's setting, so only its own flag counts.
+        match self.request.flag("normalize") {
+            true => parsed.skip_maps(),
+            false => parsed.count_maps(),
+        }
         let is_normalized = self.request.flag("normalize")
             || self
                 .state
@@ -90,6 +96,34 @@ impl Call<'_> {
             })
     }
 
+    /// For a client that cannot add a version. Most record types are not nested, and so do not
+    /// depend on the indexes of Protobuf's maps.
+    pub(super) fn existing_with_other_indexes(
+        &self,
+        subject: &str,
+        candidate: &Candidate,
+        with_deleted: bool,
+    ) -> Option<(i32, Version)> {
+        let Candidate {
+            definition: wanted,
+            parsed,
+            is_normalized,
+            ..
+        } = candidate;
+        let references = BTreeSet::from_iter(&wanted.references);
+        self.state
+            .versions(subject, with_deleted)
+            .rfind(|(_, version)| {
+                let stored = &self.state.schemas[&version.id].definition;
+                wanted.has_maps()
+                    && (!wanted.has_contract() || wanted.has_contract_of(stored))
+                    && references == BTreeSet::from_iter(&stored.references)
+                    && (self.state.schema(version.id)).is_ok_and(|other| {
+                        parsed.differs_only_in_map_indexes(&other, *is_normalized)
+                    })
+            })
+    }
+
     /// The subject's latest version with exactly this text, which need not be parsable here.
     pub(super) fn identical(
         &self,
@@ -99,6 +133,11 @@ impl Call<'_> {
         self.state
             .versions(subject, false)
             .rfind(|(_, version)| self.state.schemas[&version.id].definition == *definition)
+            .filter(|(_, version)| {
+                // With this flag, the same text has other message indexes.
+                !self.request.flag("normalize")
+                    || self.state.text_with_placeholders(version.id).is_none()
+            })
     }
 
     pub(super) fn look_up(&self, subject: &str) -> Result<Value> {
@@ -107,7 +146,11 @@ impl Call<'_> {
         self.latest(subject, with_deleted)?;
         let definition = self.definition(&json)?;
         let found = match self.identical(subject, &definition) {
-            None => self.existing(subject, &self.candidate(subject, definition)?, with_deleted),
+            None => {
+                let candidate = self.candidate(subject, definition)?;
+                self.existing(subject, &candidate, with_deleted)
+                    .or_else(|| self.existing_with_other_indexes(subject, &candidate, with_deleted))
+            }
             found => found,
         };
         self.describe(subject, found.ok_or_else(Error::no_schema)?)

@@ -21,6 +21,8 @@ impl Call<'_> {
         let mut json = Value::Object(stored.definition.to_json());
         if self.request.wants_descriptor() && stored.definition.format == Format::Protobuf {
             json["schema"] = self.state.schema(id)?.serialized().into();
+        } else if let Some(text) = self.state.text_with_placeholders(id) {
+            json["schema"] = text.into();
         }
         if !self.request.basic_fields {
             json["guid"] = SchemaId::Guid(stored.guid).to_string().into();

@@ -82,7 +82,15 @@ impl Call<'_> {
         if let Some(found) = self.existing(subject, &candidate, false).filter(fits) {
             return self.unchanged(subject, found);
         }
-        self.check_writable(Some(subject))?;
+        let writable = self.check_writable(Some(subject));
+        if (writable.is_err() || is_import)
+            && let Some(found) = self
+                .existing_with_other_indexes(subject, &candidate, false)
+                .filter(fits)
+        {
+            return self.unchanged(subject, found);
+        }
+        writable?;
         // An assigned ID could collide with those that are still to be imported.
         if is_import || id.is_some() || self.state.mode(None) == IMPORT {
             fail!(
@@ -125,6 +133,7 @@ impl Call<'_> {
             None => Registration {
                 id: after(self.state.highest_id)?,
                 guid: self.unused_guid(&candidate.definition),
+                has_foreign_maps: false,
                 definition: candidate.definition,
                 is_deleted: false,
             },
@@ -200,6 +209,7 @@ impl Call<'_> {
             None => Registration {
                 id,
                 guid: json["guid"].as_str().and_then(parse_guid),
+                has_foreign_maps: definition.has_maps(),
                 definition,
                 is_deleted,
             },
@@ -239,6 +249,7 @@ impl Call<'_> {
         Registration {
             id,
             guid: Some(stored.guid),
+            has_foreign_maps: stored.has_foreign_maps,
             definition: stored.definition.clone(),
             is_deleted,
         }

@@ -1,6 +1,8 @@
 //! The REST API on a log in memory.
 #![allow(clippy::unwrap_used, reason = "a test stops at the first surprise")]
 
+mod message_indexes;
+
 use serde_json::{Value, json};
 use timberline_registry::{Access, Error, Record, Request, Right, State, handle};
 

@@ -2,6 +2,7 @@
 
 mod built_in;
 mod compatibility;
+mod indexes;
 mod maps;
 mod options;
 mod parse;
@@ -12,24 +13,62 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use prost::Message;
 use prost_reflect::FileDescriptor;
+use prost_types::FileDescriptorProto;
+
+use self::indexes::{PLACEHOLDER_SUFFIX, Uncounted};
+use self::print::Layout;
 
 pub(crate) struct Protobuf {
     pub(crate) text: String,
     file: FileDescriptor,
-    /// The declarations as they were written, if `file` lacks their custom options.
-    unresolved: Option<Vec<u8>>,
+    /// The declarations as they were written.
+    written: Box<FileDescriptorProto>,
+    /// If so, `file` lacks the custom options, and `text` is the unchanged source.
+    pub(crate) has_undeclared_options: bool,
+    is_from_descriptor: bool,
+    uncounted: Uncounted,
 }
 
 impl Protobuf {
-    pub(crate) fn qualified_text(&self, is_sorted: bool) -> String {
-        self.unresolved.as_ref().map_or_else(
-            || print::file(&self.file, None, is_sorted),
-            |bytes| STANDARD.encode(bytes),
-        )
+    fn qualified_text(&self, is_sorted: bool, layout: Layout<'_>) -> String {
+        match self.has_undeclared_options {
+            true => STANDARD.encode(self.written.encode_to_vec()),
+            false => print::file(&self.file, None, is_sorted, layout),
+        }
     }
 
-    pub(crate) fn has_undeclared_options(&self) -> bool {
-        self.unresolved.is_some()
+    pub(crate) fn identity(&self, is_sorted: bool) -> String {
+        self.qualified_text(is_sorted, Layout::Compared(&self.uncounted))
+    }
+
+    pub(crate) fn identity_without_maps_counted(&self, is_sorted: bool) -> String {
+        self.qualified_text(is_sorted, Layout::Compared(&Uncounted::all(&self.file)))
+    }
+
+    pub(crate) fn normalized_text(&self) -> String {
+        match self.has_undeclared_options {
+            true => self.text.clone(),
+            false => self.qualified_text(true, Layout::Stored(&self.uncounted)),
+        }
+    }
+
+    pub(crate) fn count_maps(&mut self) {
+        if !self.has_undeclared_options {
+            self.uncounted = Uncounted::default();
+        }
+    }
+
+    pub(crate) fn skip_maps(&mut self) {
+        if !self.has_undeclared_options && !self.is_from_descriptor {
+            self.uncounted = Uncounted::all(&self.file);
+        }
+    }
+
+    pub(crate) fn text_with_placeholders(&self) -> Option<String> {
+        let layout = Layout::Served(&self.uncounted);
+        (!self.has_undeclared_options)
+            .then(|| print::file(&self.file, Some(&self.written), false, layout))
+            .filter(|text| text.contains(PLACEHOLDER_SUFFIX))
     }
 
     pub(crate) fn serialized(&self) -> String {
@@ -38,6 +77,9 @@ impl Protobuf {
 
     pub(crate) fn memory_bytes(&self) -> usize {
         let files = self.file.parent_pool().file_descriptor_protos();
-        files.map(|file| 4096 + 50 * file.encoded_len()).sum()
+        files
+            .chain([&*self.written])
+            .map(|file| 4096 + 50 * file.encoded_len())
+            .sum()
     }
 }

@@ -8,7 +8,7 @@ use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, FileDescriptor, Kind, ReflectMessage, Value};
 use prost_types::{FileDescriptorProto, UninterpretedOption};
 
-use super::{Protobuf, built_in, print};
+use super::{Layout, Protobuf, Uncounted, built_in, print};
 use crate::error::{Error, Result, excerpt, fail};
 use crate::limits::{Budget, NAME_BYTES_MAX, NESTING_MAX};
 use crate::source::Dependency;
@@ -29,15 +29,23 @@ impl Protobuf {
             if pool.get_file_by_name(FILE_NAME).is_some() {
                 fail!("a reference cannot be named `{FILE_NAME}`");
             }
-            let (written, has_options) = add(&mut pool, FILE_NAME, text, &mut budget)?;
+            let (written, uncounted, has_options) = add(&mut pool, FILE_NAME, text, &mut budget)?;
             let file = added(&pool, FILE_NAME)?;
             Ok(Protobuf {
                 text: if has_options {
-                    print::file(&file, Some(&written), false)
+                    print::file(
+                        &file,
+                        Some(&written),
+                        false,
+                        Layout::Stored(&Uncounted::default()),
+                    )
                 } else {
                     text.to_owned()
                 },
-                unresolved: (!has_options).then(|| written.encode_to_vec()),
+                written: Box::new(written),
+                has_undeclared_options: !has_options,
+                is_from_descriptor: STANDARD.decode(text.trim()).is_ok(),
+                uncounted,
                 file,
             })
         })
@@ -67,13 +75,14 @@ fn added(pool: &DescriptorPool, name: &str) -> Result<FileDescriptor> {
         .ok_or_else(|| Error::of("the file has no valid name"))
 }
 
-/// Adds a file. Returns its declarations as they were written, and whether the pool has its options.
+/// Adds a file. Returns its declarations as they were written, the map entries that its text does
+/// not declare, and whether the pool has its options.
 fn add(
     pool: &mut DescriptorPool,
     name: &str,
     text: &str,
     budget: &mut Budget,
-) -> Result<(FileDescriptorProto, bool)> {
+) -> Result<(FileDescriptorProto, Uncounted, bool)> {
     let printed = STANDARD
         .decode(text.trim())
         .ok()
@@ -94,6 +103,8 @@ fn add(
     })?;
     file.source_code_info = None;
     prepare(pool, &file, budget)?;
+    let (mut uncounted, package) = (Uncounted::default(), file.package().to_owned());
+    uncounted.replace_placeholders(&package, &mut file.message_type);
     let has_options = pool.add_file_descriptor_proto(file.clone()).is_ok();
     if !has_options {
         // Confluent's registry accepts undeclared options, and Kafka Connect's schemas have them.
@@ -102,7 +113,7 @@ fn add(
         pool.decode_file_descriptor_proto(&plain.encode_to_vec()[..])
             .map_err(Error::of)?;
     }
-    Ok((file, has_options))
+    Ok((file, uncounted, has_options))
 }
 
 fn remove_custom_options(declaration: &mut DynamicMessage) {
@@ -147,7 +158,8 @@ fn descriptor_text(
     prepare(&mut pool, &file, budget)?;
     pool.decode_file_descriptor_proto(&bytes[..])
         .map_err(Error::of)?;
-    Ok(print::file(&added(&pool, FILE_NAME)?, None, false))
+    let layout = Layout::Served(&Uncounted::default());
+    Ok(print::file(&added(&pool, FILE_NAME)?, None, false, layout))
 }
 
 /// Checks a file's limits and adds the built-in files that it imports.

@@ -13,13 +13,6 @@ use crate::envelope::{Envelope, read_zigzag, take, utf8, write_zigzag};
 use crate::error::{Error, Result, excerpt, fail};
 use crate::limits::{Budget, NESTING_MAX, check_output, descend};
 
-/// The nested messages that an index counts. As in Confluent's Java serializer, maps have none.
-fn declared_in(parent: &MessageDescriptor) -> impl Iterator<Item = MessageDescriptor> {
-    parent
-        .child_messages()
-        .filter(|child| !child.is_map_entry())
-}
-
 impl Protobuf {
     /// Reads the message indexes. Returns the message and its bytes.
     pub(crate) fn open<'a>(&self, data: &Envelope<'a>) -> Result<(MessageDescriptor, &'a [u8])> {
@@ -34,11 +27,7 @@ impl Protobuf {
             .nth(if count == 0 { 0 } else { next()? })
             .ok_or_else(unknown)?;
         for _ in 1..count {
-            let index = next()?;
-            // Python's serializer counts the maps too.
-            let child = declared_in(&message)
-                .nth(index)
-                .or_else(|| message.child_messages().nth(index));
+            let child = self.uncounted.resolve(&message, next()?);
             message = child.ok_or_else(unknown)?;
         }
         Ok((message, data.separate.unwrap_or(rest)))
@@ -85,9 +74,14 @@ impl Protobuf {
             );
         };
         let path = std::iter::successors(Some(message.clone()), MessageDescriptor::parent_message);
-        let mut indexes = Vec::from_iter(path.filter_map(|step| match step.parent_message() {
-            Some(parent) => declared_in(&parent).position(|child| child == step),
-            None => self.file.messages().position(|child| child == step),
+        let mut indexes = Vec::from_iter(path.filter_map(|step| {
+            match step.parent_message() {
+                Some(parent) => self
+                    .uncounted
+                    .indexed(&parent)
+                    .position(|child| child == step),
+                None => self.file.messages().position(|child| child == step),
+            }
         }));
         if indexes != [0] {
             indexes.push(indexes.len());

@@ -11,13 +11,26 @@ use prost_reflect::{
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorProto};
 
+use super::indexes::{PLACEHOLDER_SUFFIX, Uncounted};
 use super::options::{assignments, quoted};
+
+/// How the text preserves the indexes of nested messages.
+#[derive(Clone, Copy)]
+pub(super) enum Layout<'a> {
+    /// For a reader that counts maps. It needs placeholders only between nested messages.
+    Stored(&'a Uncounted),
+    /// For any reader.
+    Served(&'a Uncounted),
+    /// Like `Served`, without saying which map a placeholder stands for.
+    Compared(&'a Uncounted),
+}
 
 struct Printer<'a> {
     /// The type name of each field as it was written, by the field's full name.
     written: HashMap<String, &'a str>,
     is_sorted: bool,
     is_proto2: bool,
+    layout: Layout<'a>,
 }
 
 /// Type names are qualified, unless they are taken from `written`.
@@ -25,10 +38,12 @@ pub(super) fn file(
     file: &FileDescriptor,
     written: Option<&FileDescriptorProto>,
     is_sorted: bool,
+    layout: Layout<'_>,
 ) -> String {
     let mut printer = Printer {
         written: HashMap::new(),
         is_sorted,
+        layout,
         is_proto2: file.syntax() == Syntax::Proto2,
     };
     if let Some(written) = written {
@@ -57,12 +72,14 @@ pub(super) fn file(
     if is_sorted {
         imports.sort();
     }
-    let types = printer.types(
-        file.messages(),
-        file.enums(),
+    let is_declared = declared(
         file.extensions()
             .map(|field| (field.is_group(), field.kind())),
     );
+    let types = (file.messages().filter(is_declared))
+        .map(|message| printer.message(&message))
+        .chain(file.enums().map(|values| printer.enumeration(&values)))
+        .collect();
     let extensions = file
         .extensions()
         .map(|field| printer.extension(&field))
@@ -75,6 +92,15 @@ pub(super) fn file(
         extensions,
         file.services().map(|one| service(&one)).collect(),
     ])
+}
+
+/// Rejects the messages that maps and groups declare. `fields` says which types are groups.
+fn declared(fields: impl Iterator<Item = (bool, Kind)>) -> impl Fn(&MessageDescriptor) -> bool {
+    let groups: HashSet<_> = fields
+        .filter(|(is_group, _)| *is_group)
+        .filter_map(|(_, kind)| Some(kind.as_message()?.full_name().to_owned()))
+        .collect();
+    move |message| !message.is_map_entry() && !groups.contains(message.full_name())
 }
 
 fn paragraphs(all: impl IntoIterator<Item = String>) -> String {
@@ -172,30 +198,53 @@ impl<'a> Printer<'a> {
         }
     }
 
-    /// Omits the messages that maps and groups declare. `fields` says which types are groups.
-    fn types(
-        &self,
-        messages: impl Iterator<Item = MessageDescriptor>,
-        enums: impl Iterator<Item = EnumDescriptor>,
-        fields: impl Iterator<Item = (bool, Kind)>,
-    ) -> String {
-        let groups: HashSet<_> = fields
-            .filter_map(|(is_group, kind)| {
-                Some(
-                    kind.as_message()
-                        .filter(|_| is_group)?
-                        .full_name()
-                        .to_owned(),
-                )
-            })
-            .collect();
-        let messages = messages
-            .filter(|message| !message.is_map_entry() && !groups.contains(message.full_name()));
-        let messages = messages
-            .map(|message| block(&format!("message {}", message.name()), &self.body(&message)));
-        messages
-            .chain(enums.map(|values| self.enumeration(&values)))
-            .collect()
+    fn message(&self, message: &MessageDescriptor) -> String {
+        block(&format!("message {}", message.name()), &self.body(message))
+    }
+
+    /// The nested types, and whether they must precede the fields to keep their indexes.
+    fn nested(&self, parent: &MessageDescriptor) -> (String, bool) {
+        let fields = parent
+            .fields()
+            .map(|field| (field.is_group(), field.kind()));
+        let extensions = parent
+            .child_extensions()
+            .map(|field| (field.is_group(), field.kind()));
+        let is_declared = declared(fields.chain(extensions));
+        let (Layout::Stored(uncounted) | Layout::Served(uncounted) | Layout::Compared(uncounted)) =
+            self.layout;
+        let mut children = Vec::from_iter(uncounted.indexed(parent));
+        children.truncate(
+            children
+                .iter()
+                .rposition(&is_declared)
+                .map_or(0, |last| last + 1),
+        );
+        let implicit = parent
+            .child_messages()
+            .filter(|child| !is_declared(child))
+            .count();
+        let leading = children
+            .iter()
+            .take_while(|child| !is_declared(child))
+            .count();
+        let precedes_fields = !children.is_empty()
+            && match self.layout {
+                Layout::Stored(_) => leading < implicit,
+                Layout::Served(_) | Layout::Compared(_) => implicit > 0,
+            };
+        let messages = children.iter().map(|child| match is_declared(child) {
+            true => self.message(child),
+            false if matches!(self.layout, Layout::Compared(_)) => {
+                format!("{PLACEHOLDER_SUFFIX}\n")
+            }
+            false if precedes_fields => {
+                block(&format!("message {}{PLACEHOLDER_SUFFIX}", child.name()), "")
+            }
+            false => String::new(),
+        });
+        let enums = parent.child_enums().map(|values| self.enumeration(&values));
+        (messages.chain(enums).collect(), precedes_fields)
     }
 
     fn body(&self, message: &MessageDescriptor) -> String {
@@ -237,24 +286,11 @@ impl<'a> Printer<'a> {
             oneofs.sort();
             reserved.sort();
         }
-        let kinds = fields
-            .iter()
-            .map(|field| (field.is_group(), field.kind()))
-            .chain(
-                message
-                    .child_extensions()
-                    .map(|field| (field.is_group(), field.kind())),
-            );
-        let mut nested = self.types(message.child_messages(), message.child_enums(), kinds);
-        // A map declares a message too, which must not move ahead of the others.
-        let has_later_map = message
-            .child_messages()
-            .position(|child| child.is_map_entry())
-            > Some(0);
+        let (mut nested, precedes_fields) = self.nested(message);
         paragraphs([
             reserved.concat(),
             statements(&message.options()),
-            if has_later_map {
+            if precedes_fields {
                 std::mem::take(&mut nested)
             } else {
                 String::new()

@@ -57,15 +57,14 @@ fn a_mutated_schema_is_rejected_or_usable() {
                 Some(bytes) => STANDARD.encode(mutate(bytes, bytes, &mut rng)),
                 None => mutate(&words, &words, &mut rng).concat(),
             };
-            let Ok(schema) = Schema::parse(format, &mutated, &[]) else {
+            let Ok(mut schema) = Schema::parse(format, &mutated, &[]) else {
                 continue;
             };
             accepted += 1;
-            assert_eq!(
-                parse(format, schema.text()).identity(true),
-                schema.identity(true),
-                "{mutated}"
-            );
+            let mut stored = parse(format, schema.text());
+            schema.count_maps();
+            stored.count_maps();
+            assert_eq!(stored.identity(true), schema.identity(true), "{mutated}");
             assert_eq!(schema.problems_reading(&schema), [""; 0], "{mutated}");
             let _ = (
                 original.problems_reading(&schema),

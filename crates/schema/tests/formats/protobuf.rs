@@ -77,12 +77,12 @@ fn text_and_descriptor_are_the_same_schema() {
         tags: ["PII", "X"], params: [{key: "b", value: "1"}, {key: "a", value: "2"}]}]; }"#,
     );
     for text in [SCHEMA, PROTO2, &tagged] {
-        let schema = parse(Protobuf, text);
+        let mut schema = parse(Protobuf, text);
+        schema.count_maps();
         for again in [schema.serialized().unwrap(), schema.text().to_owned()] {
-            assert_eq!(
-                parse(Protobuf, again).identity(false),
-                schema.identity(false)
-            );
+            let mut again = parse(Protobuf, again);
+            again.count_maps();
+            assert_eq!(again.identity(false), schema.identity(false));
         }
     }
     assert!(parse(Protobuf, tagged).text().contains("PII"));
