@@ -14,6 +14,7 @@ mod references;
 mod schema;
 mod source;
 
+pub use avro::AvroEncoding;
 pub use envelope::{Envelope, Part, SchemaId};
 pub use error::{Error, Result, excerpt};
 pub use references::{Reference, References};

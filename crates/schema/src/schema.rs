@@ -1,6 +1,6 @@
 //! A parsed schema of any format.
 
-use crate::avro::Avro;
+use crate::avro::{Avro, AvroEncoding};
 use crate::envelope::{Envelope, prefix};
 use crate::error::{Result, fail};
 use crate::json::JsonSchema;
@@ -213,11 +213,25 @@ impl Schema {
     /// # Errors
     /// Where and why the JSON does not match the schema.
     pub fn encode(&self, id: i32, message: Option<&str>, json: &[u8]) -> Result<Vec<u8>> {
+        self.encode_from(AvroEncoding::Text, id, message, json)
+    }
+
+    /// Like [`Schema::encode`], with a choice of the JSON encoding for Avro.
+    ///
+    /// # Errors
+    /// Where and why the JSON does not match the schema.
+    pub fn encode_from(
+        &self,
+        encoding: AvroEncoding,
+        id: i32,
+        message: Option<&str>,
+        json: &[u8],
+    ) -> Result<Vec<u8>> {
         let mut out = prefix(id);
         match &self.parsed {
             Parsed::Protobuf(protobuf) => protobuf.encode(message, parse_json(json)?, &mut out)?,
             _ if message.is_some() => fail!("only a Protobuf schema has messages"),
-            Parsed::Avro(avro) => avro.write(&parse_json(json)?, &mut out)?,
+            Parsed::Avro(avro) => avro.write(&parse_json(json)?, encoding, &mut out)?,
             Parsed::Json(schema) => schema.validate(json).map(|()| out.extend(json))?,
         }
         Ok(out)

@@ -31,6 +31,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde::de::DeserializeOwned;
+use timberline_node::config::AvroEncoding;
 use timberline_node::{Caller, Flow, Listener, Node, Origin, Session};
 use timberline_proto::v1::{TopicRef, topic_ref};
 use tokio::task::JoinHandle;
@@ -69,6 +70,7 @@ impl Drop for Usage {
 /// An authenticated request.
 struct Call<'a> {
     limits: &'a Limits,
+    default_avro_encoding: Option<AvroEncoding>,
     session: Session,
     query: Query,
     /// In lower case, and without parameters.
@@ -231,6 +233,7 @@ async fn perform(
     limits::admit(&mut session, flows).await?;
     let call = Call {
         limits: &server.limits,
+        default_avro_encoding: server.node.config().kafka.rest_avro_encoding.0,
         session,
         query: Query::parse(head.uri.query().unwrap_or_default())?,
         media_type: media_type.trim().to_ascii_lowercase(),

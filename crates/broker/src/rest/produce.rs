@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::Serialize;
 use serde_json::{Value, json};
+use timberline_node::config::{AvroEncoding, Setting};
 use timberline_node::{Operation, OutgoingRecord, Resource, SchemaEncoder};
 use timberline_proto::error::ApiError;
 use timberline_proto::v1::{CallRegistryRequest, DescribeTopicRequest, ProduceOnceResult};
@@ -54,7 +55,11 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
         body,
         ..
     } = call;
-    query.allow_only(&["delay", "deliver_at"])?;
+    query.allow_only(&["delay", "deliver_at", "avro_encoding"])?;
+    let encoding = (query.text("avro_encoding").map(AvroEncoding::from_text))
+        .transpose()
+        .map_err(|problem| invalid(format!("avro_encoding: {problem}")))?
+        .or(call.default_avro_encoding);
     session.allow(Operation::Write, Resource::Topic(topic))?;
     let (format, agreed) = (
         Format::of(&call.media_type)?,
@@ -112,7 +117,9 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
                 )));
             }
         }
-        records = call.compute(move || encode(records, &encoders)).await?;
+        records = call
+            .compute(move || encode(records, &encoders, encoding))
+            .await?;
         // The request must not be refused for its own earlier reservation.
         drop(_memory);
         _memory = limits.reserve(memory_of(&records))?;
@@ -204,6 +211,7 @@ async fn register(
 fn encode(
     mut records: Vec<OutgoingRecord>,
     encoders: &[Option<SchemaEncoder>; 2],
+    encoding: Option<AvroEncoding>,
 ) -> Result<Vec<OutgoingRecord>> {
     let mut bytes = 0;
     for (index, OutgoingRecord { record, .. }) in records.iter_mut().enumerate() {
@@ -219,7 +227,10 @@ fn encode(
                     ),
                 )
             };
-            let encoded = encoders[part].as_ref().ok_or_else(missing)?.encode(data);
+            let encoded = encoders[part]
+                .as_ref()
+                .ok_or_else(missing)?
+                .encode(data, encoding);
             *data = encoded
                 .map_err(|flaw| Reply::error(42203, format!("record {index}: {name}: {flaw}")))?
                 .into();

@@ -7,6 +7,7 @@ use timberline_proto::{internal as pb, v1};
 use timberline_record::{Batch, Record};
 
 use super::Acls;
+use crate::base::config::AvroEncoding;
 use crate::base::config::BrokerConfig;
 use crate::base::metrics::text::Text;
 use crate::base::tasks::Task;
@@ -107,7 +108,7 @@ impl Encoder {
 
     /// # Errors
     /// None, because it cannot be called.
-    pub fn encode(&self, _: &[u8]) -> Result<Vec<u8>, String> {
+    pub fn encode(&self, _: &[u8], _: Option<AvroEncoding>) -> Result<Vec<u8>, String> {
         match *self {}
     }
 }

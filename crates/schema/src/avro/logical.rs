@@ -125,3 +125,11 @@ pub(super) fn parse_decimal(text: &str, precision: u32, scale: usize) -> Option<
             .to_signed_bytes_be(),
     )
 }
+
+/// Whether the bytes are an unscaled decimal of at most `precision` digits.
+pub(super) fn is_decimal(bytes: &[u8], precision: u32) -> bool {
+    let digits = show_decimal(bytes, 0).map(|text| text.trim_start_matches('-').len());
+    // A larger declared precision has been reduced to the maximum.
+    let is_unbounded = u64::from(precision) == PRECISION_MAX;
+    !bytes.is_empty() && (is_unbounded || digits.is_some_and(|digits| digits <= precision as usize))
+}

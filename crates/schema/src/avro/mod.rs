@@ -10,6 +10,18 @@ use serde_json::Value;
 
 use self::logical::Logical;
 
+/// How JSON represents Avro's decimals and unions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AvroEncoding {
+    /// As in Avro's specification: a decimal is a string of bytes, and a union names its type.
+    Standard,
+    /// As decoding prints them: a decimal is text, and a union need not name its type.
+    Text,
+    /// Like `Text`, but rejects a value that may be meant as `Standard`.
+    Unknown,
+}
+
 pub(crate) struct Avro {
     pub(crate) text: String,
     root: Type,

@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value};
 
-use super::logical::parse_decimal;
-use super::{Avro, Field, Kind, Logical, Named, Type, is_optional};
+use super::logical::{is_decimal, parse_decimal, show_decimal};
+use super::{Avro, AvroEncoding, Field, Kind, Logical, Named, Type, is_optional};
 use crate::envelope::write_zigzag;
 use crate::error::{Error, Result, excerpt, fail};
 use crate::limits::{Budget, NESTING_MAX, check_output, descend};
@@ -14,6 +14,9 @@ struct Writer<'a> {
     budget: Budget,
     /// A default has only Avro's own forms: a decimal's bytes, a time's number, a union's bare value.
     is_in_default: bool,
+    encoding: AvroEncoding,
+    /// Whether the last error asks for an encoding, so that no other branch of a union may be tried.
+    needs_encoding: bool,
 }
 
 impl Avro {
@@ -23,11 +26,21 @@ impl Avro {
             out,
             budget: Budget::full(),
             is_in_default: false,
+            encoding: AvroEncoding::Text,
+            needs_encoding: false,
         }
     }
 
-    pub(crate) fn write(&self, json: &Value, out: &mut Vec<u8>) -> Result<()> {
-        let mut writer = self.writer(out);
+    pub(crate) fn write(
+        &self,
+        json: &Value,
+        encoding: AvroEncoding,
+        out: &mut Vec<u8>,
+    ) -> Result<()> {
+        let mut writer = Writer {
+            encoding,
+            ..self.writer(out)
+        };
         match &self.root {
             Type::Bytes(logical) => writer
                 .bytes_of(json, *logical, 0)
@@ -109,7 +122,10 @@ impl Writer<'_> {
             (Type::Double, _) => self
                 .out
                 .extend(float_of(json).ok_or_else(wrong)?.to_le_bytes()),
-            (Type::Bytes(logical), _) => self.with_length(&self.bytes_of(json, *logical, 0)?),
+            (Type::Bytes(logical), _) => {
+                let bytes = self.bytes_of(json, *logical, 0)?;
+                self.with_length(&bytes);
+            }
             (Type::String, Value::String(text)) => self.with_length(text.as_bytes()),
             (Type::Array(of), Value::Array(items)) => {
                 let depth = descend(depth, NESTING_MAX)?;
@@ -153,23 +169,52 @@ impl Writer<'_> {
         check_output(self.out.len())
     }
 
+    fn ask_for_encoding(&mut self, problem: &str) -> Error {
+        self.needs_encoding = true;
+        Error(format!(
+            "{problem}; add ?avro_encoding=standard (Avro's JSON encoding) or ?avro_encoding=text \
+             to the URL, or set kafka.rest_avro_encoding"
+        ))
+    }
+
     /// A decimal is extended to `size` bytes.
-    fn bytes_of(&self, json: &Value, logical: Logical, size: usize) -> Result<Vec<u8>> {
+    fn bytes_of(&mut self, json: &Value, logical: Logical, size: usize) -> Result<Vec<u8>> {
         check_output(size)?;
+        let raw: Option<Vec<u8>> = json
+            .as_str()
+            .and_then(|text| text.chars().map(|char| u8::try_from(char).ok()).collect());
         let (Logical::Decimal { precision, scale }, false) = (logical, self.is_in_default) else {
-            let bytes = json
-                .as_str()
-                .and_then(|text| text.chars().map(|char| u8::try_from(char).ok()).collect());
-            return bytes.ok_or_else(|| {
+            return raw.ok_or_else(|| {
                 Error::of("expected bytes, as a string of characters up to \\u00ff")
             });
         };
+        let standard =
+            || raw.filter(|raw| [0, raw.len()].contains(&size) && is_decimal(raw, precision));
+        if self.encoding == AvroEncoding::Standard {
+            return standard().ok_or_else(|| Error(format!(
+                "the standard encoding expects the bytes of a decimal of at most {precision} digits"
+            )));
+        }
         let text = match json {
             // The parser may have rounded any other number.
             Value::Number(number) if !number.is_f64() => Some(number.to_string()),
             _ => json.as_str().map(str::to_owned),
         };
-        let Some(bytes) = text.and_then(|text| parse_decimal(&text, precision, scale)) else {
+        let bytes = text
+            .as_ref()
+            .and_then(|text| parse_decimal(text, precision, scale));
+        // Any text is also a string of bytes, but bytes hardly ever have a point at the scale.
+        let is_canonical = |bytes: &Vec<u8>| scale > 0 && show_decimal(bytes, scale) == text;
+        if self.encoding == AvroEncoding::Unknown
+            && !bytes.as_ref().is_some_and(is_canonical)
+            && standard().is_some()
+        {
+            return Err(self.ask_for_encoding(match bytes {
+                Some(_) => "the decimal can be read as text or as bytes",
+                None => "the decimal is valid only as bytes",
+            }));
+        }
+        let Some(bytes) = bytes else {
             fail!(
                 "expected a decimal string of at most {precision} digits, {scale} of them after the point"
             );
@@ -231,6 +276,61 @@ impl Writer<'_> {
                 value,
             ))
         });
+        match (self.encoding, tagged) {
+            _ if self.is_in_default || json.is_null() => {}
+            (AvroEncoding::Standard, Some((index, value))) => {
+                self.count(index);
+                return self.value(&branches[index], value, depth);
+            }
+            (AvroEncoding::Standard, None) => {
+                fail!("the standard encoding expects an object that names one of the union's types")
+            }
+            (AvroEncoding::Unknown, Some((index, value))) => {
+                let start = self.out.len();
+                self.count(index);
+                match self.value(&branches[index], value, depth) {
+                    Err(error) if self.needs_encoding => return Err(error),
+                    Err(_) => self.out.truncate(start),
+                    Ok(()) => {
+                        let end = self.out.len();
+                        if is_optional(branches)
+                            && self.text_union(branches, json, None, depth).is_ok()
+                        {
+                            return Err(self.ask_for_encoding(
+                                "the object's key can be a type's name or a part of the value",
+                            ));
+                        }
+                        self.out.truncate(end);
+                        return self.budget.spend(1);
+                    }
+                }
+            }
+            _ => {}
+        }
+        self.text_union(branches, json, tagged, depth)
+    }
+
+    /// Writes a value that is not in the standard encoding, and so has only text inside.
+    fn text_union(
+        &mut self,
+        branches: &[Type],
+        json: &Value,
+        tagged: Option<(usize, &Value)>,
+        depth: usize,
+    ) -> Result<()> {
+        let before = std::mem::replace(&mut self.encoding, AvroEncoding::Text);
+        let written = self.first_match(branches, json, tagged, depth);
+        self.encoding = before;
+        written
+    }
+
+    fn first_match(
+        &mut self,
+        branches: &[Type],
+        json: &Value,
+        tagged: Option<(usize, &Value)>,
+        depth: usize,
+    ) -> Result<()> {
         let mut bare = Vec::from_iter(
             (0..branches.len())
                 .filter(|index| matches!(branches[*index], Type::Null) == json.is_null()),

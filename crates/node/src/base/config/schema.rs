@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use timberline_state::metadata::table::FEATURE_LEVEL_MAX;
 
 use super::setting::{
-    AccessMode, HostNames, HostPorts, LogFormat, Maybe, NamedAddresses, Setting, TierCredentials,
-    TlsUse, UserNames,
+    AccessMode, AvroEncoding, HostNames, HostPorts, LogFormat, Maybe, NamedAddresses, Setting,
+    TierCredentials, TlsUse, UserNames,
 };
 use super::units::{ByteSize, Span};
 
@@ -513,6 +513,9 @@ sections! {
         /// Address of the HTTP API for records and queues, conventionally on port 8082. It has the
         /// TLS mode and the connection limit of the Kafka listeners.
         rest_listen: Maybe<SocketAddr> = Maybe(None);
+        /// JSON encoding of Avro records in HTTP requests without `avro_encoding`. Clients of
+        /// Confluent's REST Proxy need `standard`. `none`: as `text`, but reject ambiguous values.
+        rest_avro_encoding: Maybe<AvroEncoding> = Maybe(None);
         /// Create a missing topic when a client requests it and allows automatic creation.
         auto_create_topics: bool = true;
         /// Default number of partitions for a new topic.

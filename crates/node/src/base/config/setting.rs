@@ -476,6 +476,33 @@ impl Setting for AccessMode {
     }
 }
 
+/// The JSON encoding of the Avro records that the HTTP API receives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
+#[non_exhaustive]
+pub enum AvroEncoding {
+    /// The encoding of Avro's specification, in which a decimal is a string of bytes.
+    Standard,
+    /// The encoding of `consume --decode`, in which a decimal is text.
+    Text,
+}
+
+impl Setting for AvroEncoding {
+    const TYPE: &'static str = "\"standard\" or \"text\"";
+    fn from_text(text: &str) -> Result<Self, String> {
+        match text {
+            "standard" => Ok(AvroEncoding::Standard),
+            "text" => Ok(AvroEncoding::Text),
+            _ => Err(format!("expected {}, found `{text}`", Self::TYPE)),
+        }
+    }
+    fn to_toml(&self) -> String {
+        quoted(match self {
+            AvroEncoding::Standard => "standard",
+            AvroEncoding::Text => "text",
+        })
+    }
+}
+
 /// A list of usernames, comma-separated in text form.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UserNames(

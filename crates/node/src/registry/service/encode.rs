@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use timberline_proto::error::{ApiError, Reason};
-use timberline_schema::{Format, Schema, SchemaId};
+use timberline_schema::{AvroEncoding, Format, Schema, SchemaId};
 
 use super::{Registry, Rights};
+use crate::base::config;
 use crate::registry::Acls;
 
 /// A registered schema.
@@ -52,9 +53,18 @@ impl Encoder {
     ///
     /// # Errors
     /// Why the JSON does not match the schema.
-    pub fn encode(&self, json: &[u8]) -> Result<Vec<u8>, String> {
+    pub fn encode(
+        &self,
+        json: &[u8],
+        encoding: Option<config::AvroEncoding>,
+    ) -> Result<Vec<u8>, String> {
+        let encoding = match encoding {
+            Some(config::AvroEncoding::Standard) => AvroEncoding::Standard,
+            Some(config::AvroEncoding::Text) => AvroEncoding::Text,
+            None => AvroEncoding::Unknown,
+        };
         self.schema
-            .encode(self.id, None, json)
+            .encode_from(encoding, self.id, None, json)
             .map_err(|error| format!("it does not match schema {}: {error}", self.id))
     }
 }
