@@ -234,12 +234,18 @@ pub trait MappedFile: Send + Sync + Debug {
     /// positions from stored data.
     fn bytes(self: Arc<Self>, from: u64, len: usize) -> Bytes;
 
-    /// Whether the range can be accessed without reading the disk.
-    fn is_resident(&self, from: u64, len: usize) -> bool;
+    /// Whether the range can be accessed without reading the disk. By default, every range can.
+    fn is_resident(&self, from: u64, len: usize) -> bool {
+        let _ = (from, len);
+        true
+    }
 
     /// Brings the range into memory. Fails with EIO where an access would kill the process, and
     /// with another error if the kernel cannot tell.
-    fn load(&self, from: u64, len: usize) -> io::Result<()>;
+    fn load(&self, from: u64, len: usize) -> io::Result<()> {
+        let _ = (from, len);
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// Length of the map in bytes, which may exceed the file's.
     fn len(&self) -> u64;

@@ -4,3 +4,4 @@
 
 pub(crate) mod mapping;
 pub(crate) mod resolver;
+pub(crate) mod seccomp;

@@ -205,3 +205,22 @@ const _: fn(last_resort::Recovered) = |last_resort::Recovered {
                                            partitions_without_majority,
                                            partitions_gone,
                                        }| {};
+
+/// A custom disk's map needs only the methods that `a030aec7` required.
+#[test]
+fn a_custom_map_is_resident_by_default() {
+    use timberline_storage::disk::{MapAdvice, MappedFile};
+
+    #[derive(Debug)]
+    struct Zeros;
+    impl MappedFile for Zeros {
+        fn bytes(self: std::sync::Arc<Self>, _: u64, len: usize) -> bytes::Bytes {
+            vec![0; len].into()
+        }
+        fn len(&self) -> u64 {
+            1
+        }
+        fn advise(&self, _: u64, _: usize, _: MapAdvice) {}
+    }
+    assert!(Zeros.is_resident(0, 1));
+}

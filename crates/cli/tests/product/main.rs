@@ -37,6 +37,7 @@ mod ports;
 mod produce;
 mod profile;
 mod queue;
+mod seccomp;
 mod server;
 mod tasks;
 mod throttle;

@@ -23,6 +23,7 @@ use super::quota::Quota;
 use super::{DirEntry, DirLock, Disk, DiskFile, MapAdvice, MappedFile, OpenMode, map_range};
 use crate::error::is_unreadable;
 use crate::system::mapping::{self, Mapping};
+use crate::system::seccomp::permits_mincore;
 
 /// Maximum number of buffers per `pwritev` call (Linux's IOV_MAX).
 const MAX_IOV: usize = 1024;
@@ -407,7 +408,7 @@ impl DiskFile for RealFile {
 
     fn uncached_parts(&self, range: Range<u64>, step: usize) -> Vec<Range<u64>> {
         let end = range.end;
-        let Ok(map) = self.map(end) else {
+        let Some(Ok(map)) = permits_mincore().then(|| self.map(end)) else {
             return Vec::new();
         };
         let parts = range

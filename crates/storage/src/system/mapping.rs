@@ -13,6 +13,8 @@ use std::{io, slice};
 use bytes::Bytes;
 use memmap2::{Advice, MmapOptions, MmapRaw};
 
+use super::seccomp::permits_mincore;
+
 /// A memory map that starts at the beginning of a file. Its length is independent of the file's
 /// length.
 #[derive(Debug)]
@@ -52,9 +54,15 @@ impl Mapping {
         })
     }
 
-    /// Whether all pages of a range are in the page cache.
+    /// Whether all pages of a range are in the page cache. Without `mincore`, loads them instead,
+    /// which may wait for the disk.
     pub(crate) fn is_resident(&self, range: Range<usize>) -> bool {
         assert!(range.end <= self.len, "{range:?} exceeds the map");
+        if !permits_mincore() {
+            return !self
+                .populate(range)
+                .is_err_and(|error| error.raw_os_error() == Some(libc::EFAULT));
+        }
         let page = rustix::param::page_size();
         let from = range.start / page * page;
         let mut pages = vec![0; (range.end - from).div_ceil(page)];
