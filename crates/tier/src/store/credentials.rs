@@ -23,10 +23,16 @@ pub enum Credentials {
 /// Looks up an environment variable.
 pub(super) type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
+/// A name and its value, or `None` if the value has two plausible readings.
+type Assignment = (String, Option<String>);
+
+const AMBIGUOUS: &str =
+    "is ambiguous, because `#` or `;` may be part of it; put the value in double quotes";
+
 /// The named values of a source.
 pub(super) struct Values<'a> {
     environment: Environment<'a>,
-    file: Option<(&'a Path, Vec<(String, String)>)>,
+    file: Option<(&'a Path, Vec<Assignment>)>,
 }
 
 impl<'a> Values<'a> {
@@ -55,7 +61,8 @@ impl<'a> Values<'a> {
             Some((_, pairs)) => (pairs
                 .iter()
                 .rfind(|(key, _)| key.eq_ignore_ascii_case(name)))
-            .map(|(_, value)| value.clone()),
+            .map(|(_, value)| value.clone().ok_or_else(|| self.error(name, AMBIGUOUS)))
+            .transpose()?,
             None => (self.environment)(name),
         };
         let value = value.map(|value| value.trim().to_owned());
@@ -106,7 +113,7 @@ fn read_private(path: &Path) -> Result<String, OpenError> {
 
 /// The `NAME = VALUE` lines of an AWS credentials file, a shell script or a `.env` file. Of several
 /// profiles, only `[default]` counts.
-fn parse(text: &str) -> Result<Vec<(String, String)>, &'static str> {
+fn parse(text: &str) -> Result<Vec<Assignment>, &'static str> {
     let (mut profiles, mut profile) = (BTreeMap::<_, Vec<_>>::new(), "default");
     let mut has_profiles = false;
     for line in text
@@ -133,7 +140,7 @@ fn parse(text: &str) -> Result<Vec<(String, String)>, &'static str> {
 }
 
 /// The assignments of one line. A shell command can have several.
-fn assignments(mut line: &str) -> Vec<(String, String)> {
+fn assignments(mut line: &str) -> Vec<Assignment> {
     let mut pairs = Vec::new();
     while let Some((before, after)) = line
         .split_once('=')
@@ -147,10 +154,34 @@ fn assignments(mut line: &str) -> Vec<(String, String)> {
             .next()
             .unwrap_or_default();
         let (value, rest) = split_value(after.trim_start());
-        pairs.push((name.to_owned(), value.to_owned()));
+        let (whole, is_plain) = (after.trim(), pairs.is_empty() && before.trim() == name);
+        let is_quoted = value.len() + rest.len() < whole.len();
+        // Without a command such as `export`, the value may be the whole rest of the line.
+        if is_plain && !is_quoted && !is_comment_or_command(value, rest) {
+            let is_clear = !whole.contains(['#', ';']);
+            return vec![(name.to_owned(), is_clear.then(|| whole.to_owned()))];
+        }
+        pairs.push((name.to_owned(), Some(value.to_owned())));
         line = if is_shell { rest } else { "" };
     }
     pairs
+}
+
+/// Whether the rest of a line, after its first word, is clearly not part of the value.
+fn is_comment_or_command(word: &str, rest: &str) -> bool {
+    let is_comment = match rest.trim_start().strip_prefix(['#', ';']) {
+        Some(text) if word.is_empty() => text.is_empty() || text.starts_with([' ', '\t']),
+        Some(_) => rest.starts_with([' ', '\t']),
+        None => rest.is_empty(),
+    };
+    let next = rest.trim_start_matches([' ', '\t', ';']);
+    // The names of all credentials have an underscore.
+    let is_variable = |name: &str| name.contains('_') && !name.contains([' ', '\t']);
+    is_comment
+        || next.starts_with("export ")
+        || next
+            .split_once('=')
+            .is_some_and(|(name, _)| is_variable(name))
 }
 
 /// A value without its quotes, and what follows it. An unquoted one is a word, up to a semicolon
@@ -193,12 +224,12 @@ mod tests {
         ] {
             assert_eq!(
                 parse(text).unwrap(),
-                [("key".to_owned(), "a+b/c=".to_owned())],
+                [("key".to_owned(), Some("a+b/c=".to_owned()))],
                 "{text}"
             );
         }
         assert_eq!(parse("[default]\n# key=a\n[work]\nkey=b").unwrap(), []);
-        assert_eq!(parse("key=a#b;c").unwrap()[0].1, "a#b;c");
+        assert_eq!(parse("key=a#b;c").unwrap()[0].1.as_deref(), Some("a#b;c"));
         assert!(
             parse("[one]\nkey=a\n[two]\nkey=b")
                 .unwrap_err()
@@ -224,6 +255,34 @@ mod tests {
         assert_eq!(write(text, 0o640).unwrap(), ["id", "top=secret"]);
         let error = write(text, 0o644).unwrap_err();
         assert!(error.contains("chmod") && !error.contains("top"), "{error}");
+        let with_key = |line| {
+            write(
+                &format!("other=x;\naws_access_key_id=id\naws_secret_access_key{line}"),
+                0o600,
+            )
+        };
+        for (line, key) in [
+            (" = ab cd", "ab cd"),
+            ("=ab  cd=", "ab  cd="),
+            ("=ab AWS_REGION=x", "ab"),
+            ("=\"#ab;\"", "#ab;"),
+        ] {
+            assert_eq!(with_key(line).unwrap(), ["id", key]);
+        }
+        for line in [
+            "=top;",
+            " = top;",
+            "=#top",
+            " = ;top",
+            "=top;b=",
+            "=top b # c",
+        ] {
+            let error = with_key(line).unwrap_err();
+            assert!(
+                error.contains("quotes") && !error.contains("top"),
+                "{error}"
+            );
+        }
         let error = write("aws_access_key_id = id", 0o600).unwrap_err();
         assert!(
             error.contains("aws_secret_access_key is not set"),
@@ -236,7 +295,7 @@ mod tests {
         let expected = [("a", "1"), ("b", "2 3"), ("c", "4#;5"), ("d", "")];
         assert_eq!(
             parse("export a=1 b='2 3'; export c=4#;5 d= # none").unwrap(),
-            expected.map(|(name, value)| (name.to_owned(), value.to_owned()))
+            expected.map(|(name, value)| (name.to_owned(), Some(value.to_owned())))
         );
     }
 }
