@@ -10,7 +10,7 @@ use crate::message::NodeId;
 
 /// Version of the encoding.
 const VERSION: u8 = 1;
-/// Maximum number of members in a group, across all roles. The decoder enforces this limit.
+/// Maximum number of members in a group, across all roles.
 pub const MEMBERS_MAX: usize = 64;
 
 /// A replica and the broker that hosts it.
@@ -174,7 +174,7 @@ impl ConfigEntry {
         }
         let revision = u64::from_le_bytes(reader.take()?);
         let mut changes = Vec::new();
-        for _ in 0..reader.count()? {
+        for _ in 0..reader.u8()? {
             let (kind, member) = (reader.u8()?, reader.member()?);
             changes.push(match kind {
                 1 => Change::AddVoter(member),
@@ -221,14 +221,6 @@ impl Reader<'_> {
         Ok(self.take::<1>()?[0])
     }
 
-    fn count(&mut self) -> Result<usize, Malformed> {
-        let count = usize::from(self.u8()?);
-        if count > MEMBERS_MAX {
-            return Err(Malformed("too many members"));
-        }
-        Ok(count)
-    }
-
     fn member(&mut self) -> Result<Member, Malformed> {
         let node = u64::from_le_bytes(self.take()?);
         if node == 0 {
@@ -241,7 +233,7 @@ impl Reader<'_> {
     }
 
     fn members(&mut self) -> Result<Vec<Member>, Malformed> {
-        (0..self.count()?).map(|_| self.member()).collect()
+        (0..self.u8()?).map(|_| self.member()).collect()
     }
 }
 
@@ -254,6 +246,13 @@ mod tests {
             node,
             broker: node as i32 * 10,
         }
+    }
+
+    #[test]
+    fn the_recovery_of_the_largest_group_can_be_read() {
+        let before = Membership::of_voters((1..=MEMBERS_MAX as u64).map(member).collect());
+        let entry = ConfigEntry::recovering(&before, member(1000), 2);
+        assert_eq!(ConfigEntry::decode(&entry.encode()).unwrap(), entry);
     }
 
     fn sample() -> ConfigEntry {

@@ -61,6 +61,9 @@ impl State for Vec<u8> {
     }
 }
 
+/// The depth at which serde_json stops reading.
+const JSON_NESTING_MAX: usize = 128;
+
 /// State in JSON. A new version of the job may add fields with `#[serde(default)]`. JSON has no NaN
 /// and no infinity, and floats keep their last bit only with serde_json's feature
 /// `float_roundtrip`.
@@ -71,7 +74,17 @@ impl<T: Default + Serialize + DeserializeOwned + 'static> State for Json<T> {
     const NAME: &'static str = "json";
 
     fn encode(&self, bytes: &mut Vec<u8>) -> Result<(), BoxError> {
-        Ok(serde_json::to_writer(bytes, &self.0)?)
+        let start = bytes.len();
+        serde_json::to_writer(&mut *bytes, &self.0)?;
+        // A stored value that cannot be read would stop the worker after every restart.
+        let text = std::str::from_utf8(&bytes[start..])?;
+        let containers = text.bytes().filter(|byte| matches!(byte, b'[' | b'{'));
+        if text.contains("null") || containers.count() >= JSON_NESTING_MAX {
+            serde_json::from_str::<T>(text).map_err(|error| {
+                format!("the state could not be read back, as with NaN or infinity: {error}")
+            })?;
+        }
+        Ok(())
     }
 
     fn decode(_: u8, bytes: &[u8]) -> Result<Self, BoxError> {
@@ -90,5 +103,20 @@ impl<T> Deref for Json<T> {
 impl<T> DerefMut for Json<T> {
     fn deref_mut(&mut self) -> &mut T {
         &mut self.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn json_that_cannot_be_read_is_not_written() {
+        let deep = (0..JSON_NESTING_MAX).fold(json!(1), |inner, _| json!([inner]));
+        assert!(Json(deep).encode(&mut Vec::new()).is_err());
+        assert!(Json(f64::NAN).encode(&mut Vec::new()).is_err());
+        Json(None::<f64>).encode(&mut vec![0xff]).unwrap();
     }
 }

@@ -20,7 +20,7 @@ pub(super) const ENVELOPE_BYTES_MAX: usize = PAYLOAD_LEN_MAX + BATCH_BYTES;
 pub(super) const MESSAGE_BYTES_MAX: usize = ENVELOPE_BYTES_MAX + BATCH_BYTES + (4 << 20);
 /// Maximum response size on a stream.
 pub(super) const RESPONSE_BYTES_MAX: usize = 64 << 10;
-/// Maximum request or response size of a unary call.
+/// Maximum request size of a unary call, and maximum response size of a client's forwarded call.
 pub(crate) const CALL_BYTES_MAX: usize = 4 << 20;
 
 /// Overhead of a queued envelope in addition to its payload.

@@ -68,7 +68,10 @@ use crate::base::tasks::Task;
 use connection::{Connection, ConnectionKind, unreachable};
 use lane::Lane;
 pub(crate) use limits::CALL_BYTES_MAX;
-use limits::{JOIN_TIMEOUT, PRIORITY_ENTRY_BYTES, SEGMENT_TIMEOUT, SHARDS_MAX, STATUS_TIMEOUT};
+use limits::{
+    JOIN_TIMEOUT, MESSAGE_BYTES_MAX, PRIORITY_ENTRY_BYTES, SEGMENT_TIMEOUT, SHARDS_MAX,
+    STATUS_TIMEOUT,
+};
 use link::Link;
 use liveness::ShardLiveness;
 use stats::Counters;
@@ -513,6 +516,14 @@ impl Peers {
         let ready = link.bulk.connection.lock().clone();
         let transport = (ready, self.tls());
         call(&link.address, timeout, transport, async |mut client| {
+            // A client is redirected to the leader for a large response.
+            if request
+                .caller
+                .as_ref()
+                .is_some_and(|caller| !caller.is_broker)
+            {
+                client = client.max_decoding_message_size(CALL_BYTES_MAX);
+            }
             client.forward(self.within_cluster(request)).await
         })
         .await
@@ -737,7 +748,8 @@ async fn call<R>(
         };
         let origin = connection.origin();
         let client = PeerCallServiceClient::with_origin(connection, origin)
-            .max_decoding_message_size(CALL_BYTES_MAX)
+            // A response can carry a whole stored batch, or the manifest of a long log.
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(CALL_BYTES_MAX);
         match send_request(client).await {
             Ok(response) => Ok(response.into_inner()),

@@ -262,6 +262,18 @@ fn soft_state_and_calls_pass() {
     };
     let done = forward("echo").unwrap();
     assert_eq!(done.revision, 1 << 20);
+    for is_broker in [true, false] {
+        let request = pb::ForwardRequest {
+            caller: Some(pb::Caller {
+                is_broker,
+                ..Default::default()
+            }),
+            method: "large".to_owned(),
+            ..Default::default()
+        };
+        let response = a.block_on(a.peers.forward(2, request, Duration::from_secs(10)));
+        assert_eq!(response.is_ok(), is_broker);
+    }
     let rejected = forward("other").unwrap_err();
     assert_eq!(rejected.reason, Some(Reason::NotLeader));
     assert_eq!(rejected.metadata["leader_id"], "3");

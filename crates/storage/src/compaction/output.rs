@@ -16,7 +16,7 @@ use crate::files::segment::{PAGE, Segment};
 use crate::format::effects::{Effects, Payload};
 use crate::format::file_header::{FIRST_FRAME, FileHeader};
 use crate::format::footer::Footer;
-use crate::format::frame::{EntryKind, FrameHeader};
+use crate::format::frame::{EntryKind, FrameHeader, PAYLOAD_LEN_MAX};
 use crate::format::index::{PayloadSummary, SparseIndex};
 use crate::format::kind::SegmentKind;
 use crate::format::membership::Membership;
@@ -95,6 +95,13 @@ impl Output {
 
     /// Appends the retained part of the batch from frame `original`. Returns the bytes added.
     pub(super) fn push(&mut self, original: &FrameHeader, batch: &[u8]) -> Result<u64> {
+        // Recompression can make a batch larger than its producer's.
+        if batch.len() > PAYLOAD_LEN_MAX {
+            return Err(Error::TooLarge {
+                bytes: batch.len() as u64,
+                limit: PAYLOAD_LEN_MAX as u64,
+            });
+        }
         let inner =
             BatchHeader::decode(batch).map_err(|error| Error::Refused(error.to_string()))?;
         let (pos, (number, chain)) = (self.end(), self.frame);
@@ -238,4 +245,54 @@ fn footer_state(log: &RaftLog, file: &Arc<Segment>) -> Option<(Producers, Member
         .read_footer(&*file.read_handle(&log.shared).ok()?.file)
         .ok()??;
     (footer.membership.index > 0).then_some((footer.producers, footer.membership))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::disk::FaultDisk;
+    use crate::{LogConfig, ReplicaId, ReplicaSpec, Store, StoreOptions};
+
+    #[test]
+    fn a_batch_that_readers_would_reject_is_not_written() {
+        let options = StoreOptions {
+            journal_bytes: 1 << 20,
+            direct_sync_bytes: 64 << 10,
+            ..StoreOptions::default()
+        };
+        let store = Store::open(Arc::new(FaultDisk::new(1)), Path::new("/data"), options)
+            .unwrap()
+            .store;
+        let spec = ReplicaSpec {
+            replica: ReplicaId(1),
+            topic: uuid::Uuid::from_u128(7),
+            partition: 0,
+        };
+        let log = store.create_replica(spec, LogConfig::default()).unwrap();
+        let input = Segment::existing(
+            FileId::ELSEWHERE,
+            LogPosition::default(),
+            PathBuf::new(),
+            FIRST_FRAME,
+            true,
+            FIRST_FRAME,
+        );
+        let original = FrameHeader {
+            kind: EntryKind::Compacted,
+            payload_len: 0,
+            payload_crc: 0,
+            term: 1,
+            index: 1,
+            base_offset: 0,
+            record_count: 1,
+            append_time_ms: 0,
+            chain: 0,
+        };
+        let result = Output::create(&log, &input)
+            .unwrap()
+            .push(&original, &vec![0; PAYLOAD_LEN_MAX + 1]);
+        assert!(matches!(result, Err(Error::TooLarge { .. })), "{result:?}");
+    }
 }

@@ -16,8 +16,6 @@ use crate::format::producers::{Producers, has_transactions};
 
 /// The size of the trailer in bytes.
 pub(crate) const TRAILER_LEN: usize = 32;
-/// Longest footer that is read, in bytes.
-pub(crate) const FOOTER_LEN_MAX: u64 = 64 << 20;
 const MAGIC: &[u8; 8] = b"TBLFOOTR";
 /// The footer version without transactions.
 const PLAIN: u32 = 1;
@@ -108,7 +106,7 @@ impl Footer {
     pub(crate) fn extent(file: &dyn DiskFile, end: u64, name: &str) -> Result<Option<(u64, u32)>> {
         let io = || Error::io(format!("reading the footer of {name}"));
         let remaining = file.len().map_err(io())?.saturating_sub(end);
-        if !(TRAILER_LEN as u64..=FOOTER_LEN_MAX + TRAILER_LEN as u64).contains(&remaining) {
+        if remaining < TRAILER_LEN as u64 {
             return Ok(None);
         }
         let mut trailer = [0; TRAILER_LEN];
@@ -145,7 +143,7 @@ impl Footer {
         let Some((version, crc, start, footer_len)) = read_trailer(&trailer) else {
             return Ok(None);
         };
-        if start.checked_add(footer_len) != Some(at) || footer_len > FOOTER_LEN_MAX {
+        if start.checked_add(footer_len) != Some(at) {
             return Ok(None);
         }
         let mut bytes = vec![0; footer_len as usize];

@@ -13,15 +13,14 @@ use uuid::Uuid;
 use crate::error::{Error, Result};
 use crate::format::decision::CompactionState;
 use crate::format::file_header::FIRST_FRAME;
-use crate::format::footer::{FOOTER_LEN_MAX, TRAILER_LEN};
 use crate::format::kind::SegmentKind;
 use crate::format::membership::CONFIG_LEN_MAX;
 use crate::format::position::LogPosition;
 use crate::format::tier::TierState;
 use crate::ids::FileId;
 
-/// Maximum number of segments in a snapshot.
-pub const SNAPSHOT_SEGMENTS_MAX: usize = 1 << 16;
+/// Maximum number of segments in a snapshot, so that the sum of their sizes cannot overflow.
+pub const SNAPSHOT_SEGMENTS_MAX: usize = 1 << 22;
 /// Maximum accepted segment size in bytes.
 const SEGMENT_LEN_MAX: u64 = 1 << 40;
 
@@ -128,7 +127,7 @@ impl SnapshotManifest {
                 || first.next_offset < 0
                 || segment.frames_end < FIRST_FRAME + u64::from(segment.kind.has_entries())
                 || segment.frames_end > SEGMENT_LEN_MAX
-                || segment.footer_len > FOOTER_LEN_MAX + TRAILER_LEN as u64
+                || segment.footer_len > SEGMENT_LEN_MAX
                 || last.index == u64::MAX
             {
                 return fail("a segment with impossible bounds");

@@ -30,8 +30,6 @@ const WITH_COMPACTION: u32 = 4;
 const VERSION: u32 = 5;
 /// The size in bytes of the header, which holds the magic number, version, checksum and length.
 const HEAD_LEN: usize = 24;
-/// Maximum size of a checkpoint table in bytes, enough for a million replicas.
-const TABLE_BYTES_MAX: u64 = 1 << 30;
 
 /// Flags of a replica.
 const TAIL_CLOSED: u8 = 1;
@@ -418,11 +416,7 @@ fn read_checked(
     let Ok((magic, version, crc, len)) = fields else {
         return Ok(None);
     };
-    if magic != wanted
-        || len < HEAD_LEN as u64
-        || len > TABLE_BYTES_MAX
-        || len > file.len().map_err(context())?
-    {
+    if magic != wanted || len < HEAD_LEN as u64 || len > file.len().map_err(context())? {
         return Ok(None);
     }
     let mut bytes = vec![0; len as usize];

@@ -2,6 +2,7 @@
 
 mod cache;
 mod deletion;
+mod large;
 mod raft;
 mod rename;
 mod repair;

@@ -257,6 +257,12 @@ impl PeerHandler for Recorder {
                 revision: request.payload.len() as u64,
                 outcome: Some(pb::forward_response::Outcome::Payload(request.payload)),
             }),
+            "large" => Ok(pb::ForwardResponse {
+                revision: 1,
+                outcome: Some(pb::forward_response::Outcome::Payload(
+                    vec![0; 5 << 20].into(),
+                )),
+            }),
             "never" => std::future::pending().await,
             _ => Err(ApiError::new(Reason::NotLeader, "ask another").with("leader_id", 3)),
         }

@@ -55,6 +55,8 @@ pub use recover::{
 pub const REQUEST_ID_LEN_MAX: usize = 64;
 /// Maximum number of configuration changes per request.
 pub const CONFIG_CHANGES_MAX: usize = 256;
+/// The size of the largest Raft group.
+const REPLICAS_MAX: usize = 64;
 /// Number of producer IDs reserved at a time. A restart discards the unused ones.
 pub const PRODUCER_IDS_RESERVED: i64 = 1000;
 /// Highest epoch that a batch can carry.
@@ -360,6 +362,10 @@ pub fn create_topic(
         (None, Ok(factor @ 1..)) if factor <= brokers => factor,
         _ => return Err(too_few_brokers(new.replication_factor, brokers)),
     };
+    if factor > REPLICAS_MAX {
+        let message = format!("a partition can have at most {REPLICAS_MAX} replicas");
+        return Err(ApiError::invalid("replication_factor", message));
+    }
     if new.config.len() > CONFIG_CHANGES_MAX {
         return Err(ApiError::invalid("config", "too many configuration keys"));
     }

@@ -197,3 +197,21 @@ fn a_new_topic_does_not_wait_for_a_broker_that_is_away() {
     c.apply(create).unwrap();
     assert_eq!(c.table.replicas_on(2), 6);
 }
+
+#[test]
+fn a_partition_has_no_more_replicas_than_a_raft_group_can_have() {
+    let mut cluster = Cluster::new(&["a"; 65]);
+    cluster.topic("largest", 1, 64);
+    let new = NewTopic {
+        assignments: &[],
+        name: "larger",
+        partitions: 1,
+        replication_factor: 65,
+        config: &HashMap::new(),
+        live: &(1..=65).collect(),
+        id: Uuid::from_u128(1),
+        now_ms: 5,
+    };
+    let error = plan::create_topic(&cluster.table, &new, &bounds()).unwrap_err();
+    assert!(error.message.contains("at most 64"), "{error}");
+}
