@@ -16,7 +16,7 @@ const INITIAL_BUFFER_BYTES: usize = 256;
 /// Encoded messages are coalesced up to this size.
 const COALESCE_BYTES: usize = 32 << 10;
 
-fn buffers() -> BufferSettings {
+pub(crate) fn buffers() -> BufferSettings {
     BufferSettings::new(INITIAL_BUFFER_BYTES, COALESCE_BYTES)
 }
 

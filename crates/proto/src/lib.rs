@@ -13,6 +13,7 @@ pub mod health;
 pub mod internal_topics;
 pub mod levels;
 pub mod pieces;
+mod unary;
 
 pub use packages::internal::v1 as internal;
 pub use packages::v1;

@@ -54,7 +54,36 @@ fn generate(proto: &Path, out: &Path) -> Result<(), Box<dyn Error>> {
         .codec_path("crate::codec::SizedCodec")
         .emit_rerun_if_changed(false)
         .compile_fds(descriptors)?;
+    for package in ["timberline.v1.rs", "timberline.internal.v1.rs"] {
+        let path = out.join(package);
+        fs::write(&path, with_untyped_unary_calls(fs::read_to_string(&path)?)?)?;
+    }
     Ok(())
+}
+
+/// Routes the unary calls of tonic's clients and servers through `crate::unary`.
+fn with_untyped_unary_calls(mut code: String) -> Result<String, &'static str> {
+    const CODEC: &str = "crate::codec::SizedCodec::default()";
+    const CHANGED: &str = "tonic generates unary calls in an unknown form";
+    for (typed, untyped) in [
+        (
+            "self.inner.unary(req, path, codec).await",
+            "let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)",
+        ),
+        (
+            "grpc.unary(method, req)",
+            "grpc.unary(crate::unary::Method::new(method), req)",
+        ),
+    ] {
+        code.find(typed).ok_or(CHANGED)?;
+        while let Some(call) = code.find(typed) {
+            code.replace_range(call..call + typed.len(), untyped);
+            let codec = code[..call].rfind(CODEC).ok_or(CHANGED)?;
+            code.replace_range(codec..codec + CODEC.len(), "crate::unary::UntypedCodec");
+        }
+    }
+    Ok(code)
 }
 
 fn main() -> Result<ExitCode, Box<dyn Error>> {

@@ -2666,7 +2666,7 @@ pub mod peer_call_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.internal.v1.PeerCallService/Status",
             );
@@ -2675,7 +2675,8 @@ pub mod peer_call_service_client {
                 .insert(
                     GrpcMethod::new("timberline.internal.v1.PeerCallService", "Status"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Handles a forwarded client request or another broker's internal request.
         pub async fn forward(
@@ -2693,7 +2694,7 @@ pub mod peer_call_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.internal.v1.PeerCallService/Forward",
             );
@@ -2702,7 +2703,8 @@ pub mod peer_call_service_client {
                 .insert(
                     GrpcMethod::new("timberline.internal.v1.PeerCallService", "Forward"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Registers the calling broker.
         pub async fn join(
@@ -2717,7 +2719,7 @@ pub mod peer_call_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.internal.v1.PeerCallService/Join",
             );
@@ -2726,7 +2728,8 @@ pub mod peer_call_service_client {
                 .insert(
                     GrpcMethod::new("timberline.internal.v1.PeerCallService", "Join"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Lets a follower pull sealed segments when it needs entries older than the leader's tail.
         pub async fn snapshot(
@@ -2744,7 +2747,7 @@ pub mod peer_call_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.internal.v1.PeerCallService/Snapshot",
             );
@@ -2753,7 +2756,8 @@ pub mod peer_call_service_client {
                 .insert(
                     GrpcMethod::new("timberline.internal.v1.PeerCallService", "Snapshot"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
     }
 }
@@ -2903,7 +2907,7 @@ pub mod peer_call_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StatusSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2913,7 +2917,7 @@ pub mod peer_call_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -2948,7 +2952,7 @@ pub mod peer_call_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ForwardSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2958,7 +2962,7 @@ pub mod peer_call_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -2992,7 +2996,7 @@ pub mod peer_call_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = JoinSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3002,7 +3006,7 @@ pub mod peer_call_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3037,7 +3041,7 @@ pub mod peer_call_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SnapshotSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3047,7 +3051,7 @@ pub mod peer_call_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

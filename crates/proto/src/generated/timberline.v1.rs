@@ -426,7 +426,7 @@ pub mod producer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.ProducerService/InitProducer",
             );
@@ -435,7 +435,8 @@ pub mod producer_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.ProducerService", "InitProducer"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Streams batches to the broker and acknowledgements to the client. Each side sends a hello
         /// first.
@@ -480,14 +481,15 @@ pub mod producer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.ProducerService/ProduceOnce",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.ProducerService", "ProduceOnce"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
     }
 }
@@ -641,7 +643,7 @@ pub mod producer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = InitProducerSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -651,7 +653,7 @@ pub mod producer_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -734,7 +736,7 @@ pub mod producer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ProduceOnceSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -744,7 +746,7 @@ pub mod producer_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -1199,14 +1201,15 @@ pub mod consumer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.ConsumerService/FetchOnce",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.ConsumerService", "FetchOnce"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Looks up offsets by position in the log, such as earliest or latest, or by timestamp.
         pub async fn list_offsets(
@@ -1224,14 +1227,15 @@ pub mod consumer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.ConsumerService/ListOffsets",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.ConsumerService", "ListOffsets"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
     }
 }
@@ -1432,7 +1436,7 @@ pub mod consumer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FetchOnceSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1442,7 +1446,7 @@ pub mod consumer_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -1477,7 +1481,7 @@ pub mod consumer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListOffsetsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1487,7 +1491,7 @@ pub mod consumer_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -1793,14 +1797,15 @@ pub mod metadata_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.MetadataService/GetMetadata",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.MetadataService", "GetMetadata"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Sends the full metadata immediately, and again on every change.
         pub async fn watch_metadata(
@@ -1973,7 +1978,7 @@ pub mod metadata_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetMetadataSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1983,7 +1988,7 @@ pub mod metadata_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3168,14 +3173,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/CreateTopic",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "CreateTopic"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn delete_topic(
             &mut self,
@@ -3192,14 +3198,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/DeleteTopic",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "DeleteTopic"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn add_partitions(
             &mut self,
@@ -3216,14 +3223,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/AddPartitions",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "AddPartitions"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Advances the log start offset of partitions, permanently deleting earlier records.
         pub async fn trim_topic(
@@ -3241,14 +3249,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/TrimTopic",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "TrimTopic"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn list_topics(
             &mut self,
@@ -3265,14 +3274,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/ListTopics",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "ListTopics"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn describe_topic(
             &mut self,
@@ -3289,14 +3299,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/DescribeTopic",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "DescribeTopic"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn describe_config(
             &mut self,
@@ -3313,14 +3324,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/DescribeConfig",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "DescribeConfig"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn alter_config(
             &mut self,
@@ -3337,14 +3349,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/AlterConfig",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "AlterConfig"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn cluster_info(
             &mut self,
@@ -3361,14 +3374,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/ClusterInfo",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "ClusterInfo"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Moves the replicas of a partition to other brokers, or makes another of its replicas the
         /// preferred leader.
@@ -3387,14 +3401,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/MovePartition",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "MovePartition"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Lists the reassignments in progress.
         pub async fn list_reassignments(
@@ -3412,7 +3427,7 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/ListReassignments",
             );
@@ -3421,7 +3436,8 @@ pub mod admin_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.AdminService", "ListReassignments"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Transfers a partition's leadership to another in-sync replica.
         pub async fn transfer_leader(
@@ -3439,14 +3455,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/TransferLeader",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "TransferLeader"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Transfers leadership back to preferred leaders that are in sync.
         pub async fn elect_preferred(
@@ -3464,14 +3481,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/ElectPreferred",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "ElectPreferred"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Balances replicas across brokers with as few moves as possible.
         pub async fn balance(
@@ -3489,14 +3507,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/Balance",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "Balance"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Unclean recovery: restarts a partition from one replica after its majority is permanently lost.
         pub async fn force_recover_partition(
@@ -3514,7 +3533,7 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/ForceRecoverPartition",
             );
@@ -3526,7 +3545,8 @@ pub mod admin_service_client {
                         "ForceRecoverPartition",
                     ),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Moves all leadership off a broker. The broker keeps its replicas but is assigned no new ones.
         pub async fn drain_broker(
@@ -3544,14 +3564,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/DrainBroker",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "DrainBroker"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Reactivates a draining or decommissioning broker. Completed moves are not reverted.
         pub async fn undrain_broker(
@@ -3569,14 +3590,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/UndrainBroker",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "UndrainBroker"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Moves all replicas off a broker so that the broker can be removed.
         pub async fn decommission_broker(
@@ -3594,7 +3616,7 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/DecommissionBroker",
             );
@@ -3603,7 +3625,8 @@ pub mod admin_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.AdminService", "DecommissionBroker"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Removes a decommissioned broker from the cluster. The broker must have no replicas left.
         pub async fn remove_broker(
@@ -3621,14 +3644,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/RemoveBroker",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "RemoveBroker"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Reports whether every partition would keep an in-sync majority if the given broker stopped now.
         pub async fn can_stop(
@@ -3646,14 +3670,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/CanStop",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "CanStop"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Raises the feature level if every broker supports the new level. The level is never lowered.
         pub async fn set_feature_level(
@@ -3671,7 +3696,7 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/SetFeatureLevel",
             );
@@ -3680,7 +3705,8 @@ pub mod admin_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.AdminService", "SetFeatureLevel"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn get_operation(
             &mut self,
@@ -3697,14 +3723,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/GetOperation",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "GetOperation"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn list_operations(
             &mut self,
@@ -3721,14 +3748,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/ListOperations",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "ListOperations"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn cancel_operation(
             &mut self,
@@ -3745,7 +3773,7 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/CancelOperation",
             );
@@ -3754,7 +3782,8 @@ pub mod admin_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.AdminService", "CancelOperation"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Lists events that this broker has observed since it started, such as elections won and peers
         /// lost. Query every broker to cover the cluster.
@@ -3773,14 +3802,15 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AdminService/ListEvents",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "ListEvents"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
     }
 }
@@ -4092,7 +4122,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CreateTopicSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4102,7 +4132,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4137,7 +4167,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteTopicSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4147,7 +4177,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4182,7 +4212,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AddPartitionsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4192,7 +4222,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4227,7 +4257,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TrimTopicSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4237,7 +4267,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4272,7 +4302,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListTopicsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4282,7 +4312,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4317,7 +4347,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DescribeTopicSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4327,7 +4357,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4362,7 +4392,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DescribeConfigSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4372,7 +4402,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4407,7 +4437,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AlterConfigSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4417,7 +4447,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4452,7 +4482,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ClusterInfoSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4462,7 +4492,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4497,7 +4527,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = MovePartitionSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4507,7 +4537,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4543,7 +4573,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListReassignmentsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4553,7 +4583,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4588,7 +4618,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TransferLeaderSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4598,7 +4628,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4633,7 +4663,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ElectPreferredSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4643,7 +4673,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4678,7 +4708,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = BalanceSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4688,7 +4718,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4727,7 +4757,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ForceRecoverPartitionSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4737,7 +4767,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4772,7 +4802,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DrainBrokerSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4782,7 +4812,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4817,7 +4847,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UndrainBrokerSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4827,7 +4857,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4863,7 +4893,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DecommissionBrokerSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4873,7 +4903,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4908,7 +4938,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveBrokerSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4918,7 +4948,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4953,7 +4983,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CanStopSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4963,7 +4993,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -4999,7 +5029,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetFeatureLevelSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5009,7 +5039,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -5044,7 +5074,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetOperationSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5054,7 +5084,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -5089,7 +5119,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListOperationsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5099,7 +5129,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -5134,7 +5164,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CancelOperationSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5144,7 +5174,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -5179,7 +5209,7 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListEventsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5189,7 +5219,7 @@ pub mod admin_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -5994,7 +6024,7 @@ pub mod group_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.GroupService/FindCoordinator",
             );
@@ -6003,7 +6033,8 @@ pub mod group_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.GroupService", "FindCoordinator"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Joins a group. The member sends heartbeats and acknowledges released partitions, and the
         /// coordinator sends assignments. Must be sent to the coordinator.
@@ -6044,14 +6075,15 @@ pub mod group_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.GroupService/Commit",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.GroupService", "Commit"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Returns a group's committed offsets, or UNKNOWN_GROUP. Later responses never return lower
         /// offsets unless a client explicitly rewinds them.
@@ -6070,14 +6102,15 @@ pub mod group_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.GroupService/FetchOffsets",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.GroupService", "FetchOffsets"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Resets the committed offsets of an empty group.
         pub async fn reset_offsets(
@@ -6095,14 +6128,15 @@ pub mod group_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.GroupService/ResetOffsets",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.GroupService", "ResetOffsets"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Lists the groups managed by all coordinators.
         pub async fn list_groups(
@@ -6120,14 +6154,15 @@ pub mod group_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.GroupService/ListGroups",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.GroupService", "ListGroups"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Returns the members, assignments, committed offsets and lag of one group.
         pub async fn describe_group(
@@ -6145,14 +6180,15 @@ pub mod group_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.GroupService/DescribeGroup",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.GroupService", "DescribeGroup"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Diagnoses why a group lags.
         pub async fn explain_group(
@@ -6170,14 +6206,15 @@ pub mod group_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.GroupService/ExplainGroup",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.GroupService", "ExplainGroup"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Deletes a group and its committed offsets. The group must have no members.
         pub async fn delete_group(
@@ -6195,14 +6232,15 @@ pub mod group_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.GroupService/DeleteGroup",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.GroupService", "DeleteGroup"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Deletes committed offsets for topics to which no member subscribes.
         pub async fn delete_offsets(
@@ -6220,14 +6258,15 @@ pub mod group_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.GroupService/DeleteOffsets",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.GroupService", "DeleteOffsets"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Restores a damaged group from its readable committed offsets. Has no effect on a healthy group.
         pub async fn repair_group(
@@ -6245,14 +6284,15 @@ pub mod group_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.GroupService/RepairGroup",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.GroupService", "RepairGroup"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
     }
 }
@@ -6469,7 +6509,7 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FindCoordinatorSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6479,7 +6519,7 @@ pub mod group_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6560,7 +6600,7 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CommitSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6570,7 +6610,7 @@ pub mod group_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6605,7 +6645,7 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FetchOffsetsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6615,7 +6655,7 @@ pub mod group_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6650,7 +6690,7 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ResetOffsetsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6660,7 +6700,7 @@ pub mod group_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6695,7 +6735,7 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListGroupsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6705,7 +6745,7 @@ pub mod group_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6740,7 +6780,7 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DescribeGroupSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6750,7 +6790,7 @@ pub mod group_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6785,7 +6825,7 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ExplainGroupSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6795,7 +6835,7 @@ pub mod group_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6830,7 +6870,7 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteGroupSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6840,7 +6880,7 @@ pub mod group_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6875,7 +6915,7 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteOffsetsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6885,7 +6925,7 @@ pub mod group_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6920,7 +6960,7 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RepairGroupSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6930,7 +6970,7 @@ pub mod group_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -7384,14 +7424,15 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AccessService/AlterUser",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AccessService", "AlterUser"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn list_users(
             &mut self,
@@ -7408,14 +7449,15 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AccessService/ListUsers",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AccessService", "ListUsers"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Adds and removes ACLs atomically.
         pub async fn alter_acls(
@@ -7433,14 +7475,15 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AccessService/AlterAcls",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AccessService", "AlterAcls"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn list_acls(
             &mut self,
@@ -7457,14 +7500,15 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AccessService/ListAcls",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AccessService", "ListAcls"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Sets a quota. A quota with no limits set is removed.
         pub async fn alter_quota(
@@ -7482,14 +7526,15 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AccessService/AlterQuota",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AccessService", "AlterQuota"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn list_quotas(
             &mut self,
@@ -7506,14 +7551,15 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AccessService/ListQuotas",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AccessService", "ListQuotas"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Reports whether a user may perform an operation, and which ACL determines the result.
         pub async fn explain_access(
@@ -7531,14 +7577,15 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.AccessService/ExplainAccess",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AccessService", "ExplainAccess"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
     }
 }
@@ -7716,7 +7763,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AlterUserSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7726,7 +7773,7 @@ pub mod access_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -7761,7 +7808,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListUsersSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7771,7 +7818,7 @@ pub mod access_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -7806,7 +7853,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AlterAclsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7816,7 +7863,7 @@ pub mod access_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -7851,7 +7898,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListAclsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7861,7 +7908,7 @@ pub mod access_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -7896,7 +7943,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AlterQuotaSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7906,7 +7953,7 @@ pub mod access_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -7941,7 +7988,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListQuotasSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7951,7 +7998,7 @@ pub mod access_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -7986,7 +8033,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ExplainAccessSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7996,7 +8043,7 @@ pub mod access_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -8317,7 +8364,7 @@ pub mod transaction_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.TransactionService/BeginProducer",
             );
@@ -8326,7 +8373,8 @@ pub mod transaction_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.TransactionService", "BeginProducer"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Adds group offsets that take effect when the transaction commits.
         pub async fn add_offsets(
@@ -8341,7 +8389,7 @@ pub mod transaction_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.TransactionService/AddOffsets",
             );
@@ -8350,7 +8398,8 @@ pub mod transaction_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.TransactionService", "AddOffsets"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Commits or aborts the transaction. Safe to retry with the same producer identity. Committed
         /// records are readable when the response arrives, or soon after if a partition has no leader.
@@ -8369,7 +8418,7 @@ pub mod transaction_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.TransactionService/EndTransaction",
             );
@@ -8378,7 +8427,8 @@ pub mod transaction_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.TransactionService", "EndTransaction"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn list_transactions(
             &mut self,
@@ -8395,7 +8445,7 @@ pub mod transaction_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.TransactionService/ListTransactions",
             );
@@ -8407,7 +8457,8 @@ pub mod transaction_service_client {
                         "ListTransactions",
                     ),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn describe_transaction(
             &mut self,
@@ -8424,7 +8475,7 @@ pub mod transaction_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.TransactionService/DescribeTransaction",
             );
@@ -8436,7 +8487,8 @@ pub mod transaction_service_client {
                         "DescribeTransaction",
                     ),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Aborts a hanging transaction and fences its producer.
         pub async fn abort_transaction(
@@ -8454,7 +8506,7 @@ pub mod transaction_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.TransactionService/AbortTransaction",
             );
@@ -8466,7 +8518,8 @@ pub mod transaction_service_client {
                         "AbortTransaction",
                     ),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
     }
 }
@@ -8639,7 +8692,7 @@ pub mod transaction_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = BeginProducerSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8649,7 +8702,7 @@ pub mod transaction_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -8685,7 +8738,7 @@ pub mod transaction_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AddOffsetsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8695,7 +8748,7 @@ pub mod transaction_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -8731,7 +8784,7 @@ pub mod transaction_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = EndTransactionSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8741,7 +8794,7 @@ pub mod transaction_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -8780,7 +8833,7 @@ pub mod transaction_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListTransactionsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8790,7 +8843,7 @@ pub mod transaction_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -8829,7 +8882,7 @@ pub mod transaction_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DescribeTransactionSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8839,7 +8892,7 @@ pub mod transaction_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -8878,7 +8931,7 @@ pub mod transaction_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AbortTransactionSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8888,7 +8941,7 @@ pub mod transaction_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -9062,14 +9115,15 @@ pub mod copy_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.CopyService/AppendCopy",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.CopyService", "AppendCopy"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
     }
 }
@@ -9206,7 +9260,7 @@ pub mod copy_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AppendCopySvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -9216,7 +9270,7 @@ pub mod copy_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -9487,14 +9541,15 @@ pub mod tier_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.TierService/VerifyTier",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.TierService", "VerifyTier"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Gives up evicted records whose objects are missing or corrupt, so that consumers continue after
         /// them. Any broker forwards the call to the partition's leader. Requires delete permission on the
@@ -9514,14 +9569,15 @@ pub mod tier_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.TierService/SkipLostRecords",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.TierService", "SkipLostRecords"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Has every broker try the operations that it needs, on objects of its own. Requires the alter
         /// permission on the cluster.
@@ -9540,14 +9596,15 @@ pub mod tier_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.TierService/VerifyStore",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.TierService", "VerifyStore"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Makes the brokers' location the cluster's store. Requires the alter permission on the cluster,
         /// and feature level 9.
@@ -9566,14 +9623,15 @@ pub mod tier_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.TierService/AdoptStore",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.TierService", "AdoptStore"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
     }
 }
@@ -9735,7 +9793,7 @@ pub mod tier_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = VerifyTierSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -9745,7 +9803,7 @@ pub mod tier_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -9780,7 +9838,7 @@ pub mod tier_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SkipLostRecordsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -9790,7 +9848,7 @@ pub mod tier_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -9825,7 +9883,7 @@ pub mod tier_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = VerifyStoreSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -9835,7 +9893,7 @@ pub mod tier_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -9870,7 +9928,7 @@ pub mod tier_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AdoptStoreSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -9880,7 +9938,7 @@ pub mod tier_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -10365,7 +10423,7 @@ pub mod backup_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/ListRestorePoints",
             );
@@ -10374,7 +10432,8 @@ pub mod backup_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.BackupService", "ListRestorePoints"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Takes a restore point now.
         pub async fn create_restore_point(
@@ -10392,7 +10451,7 @@ pub mod backup_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/CreateRestorePoint",
             );
@@ -10401,7 +10460,8 @@ pub mod backup_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.BackupService", "CreateRestorePoint"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn pin_restore_point(
             &mut self,
@@ -10418,7 +10478,7 @@ pub mod backup_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/PinRestorePoint",
             );
@@ -10427,7 +10487,8 @@ pub mod backup_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.BackupService", "PinRestorePoint"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Removes all points that are not pinned or needed by a restore, including the newest.
         pub async fn discard_restore_points(
@@ -10445,7 +10506,7 @@ pub mod backup_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/DiscardRestorePoints",
             );
@@ -10457,7 +10518,8 @@ pub mod backup_service_client {
                         "DiscardRestorePoints",
                     ),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Checks a bounded number of a point's objects, bypassing all caches.
         pub async fn verify_restore_point(
@@ -10475,7 +10537,7 @@ pub mod backup_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/VerifyRestorePoint",
             );
@@ -10484,7 +10546,8 @@ pub mod backup_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.BackupService", "VerifyRestorePoint"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Starts restoring another cluster's point into this empty cluster. Repeating it has no effect.
         pub async fn restore_cluster(
@@ -10502,7 +10565,7 @@ pub mod backup_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/RestoreCluster",
             );
@@ -10511,7 +10574,8 @@ pub mod backup_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.BackupService", "RestoreCluster"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Creates a topic from a topic in a point.
         pub async fn restore_topic(
@@ -10529,14 +10593,15 @@ pub mod backup_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/RestoreTopic",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.BackupService", "RestoreTopic"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Replaces all topics, group offsets and queues of this cluster with those of one of its points.
         /// Requires feature level 10.
@@ -10555,7 +10620,7 @@ pub mod backup_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/RollBackCluster",
             );
@@ -10564,7 +10629,8 @@ pub mod backup_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.BackupService", "RollBackCluster"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Describes what one of the three calls above would do. Requires the alter permission.
         pub async fn plan_restore(
@@ -10579,14 +10645,15 @@ pub mod backup_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/PlanRestore",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.BackupService", "PlanRestore"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Reports the progress of the restored topics.
         pub async fn list_restores(
@@ -10604,14 +10671,15 @@ pub mod backup_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/ListRestores",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.BackupService", "ListRestores"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Lets time-based retention apply to restored records.
         pub async fn resume_retention(
@@ -10629,7 +10697,7 @@ pub mod backup_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/ResumeRetention",
             );
@@ -10638,7 +10706,8 @@ pub mod backup_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.BackupService", "ResumeRetention"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Reads the positions that a group or queue had at a point. Requires the describe permission on
         /// the group.
@@ -10657,7 +10726,7 @@ pub mod backup_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.BackupService/GetSavedPositions",
             );
@@ -10666,7 +10735,8 @@ pub mod backup_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.BackupService", "GetSavedPositions"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
     }
 }
@@ -10878,7 +10948,7 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListRestorePointsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -10888,7 +10958,7 @@ pub mod backup_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -10924,7 +10994,7 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CreateRestorePointSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -10934,7 +11004,7 @@ pub mod backup_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -10970,7 +11040,7 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PinRestorePointSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -10980,7 +11050,7 @@ pub mod backup_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -11019,7 +11089,7 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DiscardRestorePointsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11029,7 +11099,7 @@ pub mod backup_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -11065,7 +11135,7 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = VerifyRestorePointSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11075,7 +11145,7 @@ pub mod backup_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -11110,7 +11180,7 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RestoreClusterSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11120,7 +11190,7 @@ pub mod backup_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -11155,7 +11225,7 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RestoreTopicSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11165,7 +11235,7 @@ pub mod backup_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -11201,7 +11271,7 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RollBackClusterSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11211,7 +11281,7 @@ pub mod backup_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -11246,7 +11316,7 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PlanRestoreSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11256,7 +11326,7 @@ pub mod backup_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -11291,7 +11361,7 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListRestoresSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11301,7 +11371,7 @@ pub mod backup_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -11337,7 +11407,7 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ResumeRetentionSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11347,7 +11417,7 @@ pub mod backup_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -11383,7 +11453,7 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetSavedPositionsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11393,7 +11463,7 @@ pub mod backup_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -12244,14 +12314,15 @@ pub mod queue_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/Receive",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.QueueService", "Receive"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Acknowledges records from either call. Any broker accepts the call, and responds after the
         /// acknowledgements are committed.
@@ -12270,14 +12341,15 @@ pub mod queue_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/Acknowledge",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.QueueService", "Acknowledge"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn list_queues(
             &mut self,
@@ -12294,14 +12366,15 @@ pub mod queue_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/ListQueues",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.QueueService", "ListQueues"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn describe_queue(
             &mut self,
@@ -12318,14 +12391,15 @@ pub mod queue_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/DescribeQueue",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.QueueService", "DescribeQueue"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Settings are independent of the queue: they may precede it, and they outlive it. An explicit
         /// value has the source TOPIC.
@@ -12344,7 +12418,7 @@ pub mod queue_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/DescribeQueueConfig",
             );
@@ -12353,7 +12427,8 @@ pub mod queue_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.QueueService", "DescribeQueueConfig"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn alter_queue_config(
             &mut self,
@@ -12370,7 +12445,7 @@ pub mod queue_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/AlterQueueConfig",
             );
@@ -12379,7 +12454,8 @@ pub mod queue_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.QueueService", "AlterQueueConfig"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Sets start offsets, and discards all other delivery state of those partitions. Creates the queue
         /// if necessary. The queue must have no workers.
@@ -12398,14 +12474,15 @@ pub mod queue_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/ResetQueue",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.QueueService", "ResetQueue"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// The queue must have no workers.
         pub async fn delete_queue(
@@ -12423,14 +12500,15 @@ pub mod queue_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/DeleteQueue",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.QueueService", "DeleteQueue"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Returns one page of dead letters to the queue, and stores the position after it.
         pub async fn redrive_queue(
@@ -12448,14 +12526,15 @@ pub mod queue_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/RedriveQueue",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.QueueService", "RedriveQueue"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Like `RedriveQueue`, for the dead letters that match a filter. Later redrives omit those that it
         /// returns. Requires feature level 11, unless it only validates.
@@ -12474,7 +12553,7 @@ pub mod queue_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/RedriveSelection",
             );
@@ -12483,7 +12562,8 @@ pub mod queue_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.QueueService", "RedriveSelection"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Lists one page of a partition's unfinished records. Requires read permission on the topic.
         pub async fn list_queue_records(
@@ -12501,7 +12581,7 @@ pub mod queue_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/ListQueueRecords",
             );
@@ -12510,7 +12590,8 @@ pub mod queue_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.QueueService", "ListQueueRecords"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Retries, discards or dead-letters unfinished records.
         pub async fn alter_queue_records(
@@ -12528,7 +12609,7 @@ pub mod queue_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.QueueService/AlterQueueRecords",
             );
@@ -12537,7 +12618,8 @@ pub mod queue_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.QueueService", "AlterQueueRecords"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
     }
 }
@@ -12818,7 +12900,7 @@ pub mod queue_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReceiveSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -12828,7 +12910,7 @@ pub mod queue_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -12863,7 +12945,7 @@ pub mod queue_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AcknowledgeSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -12873,7 +12955,7 @@ pub mod queue_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -12908,7 +12990,7 @@ pub mod queue_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListQueuesSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -12918,7 +13000,7 @@ pub mod queue_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -12953,7 +13035,7 @@ pub mod queue_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DescribeQueueSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -12963,7 +13045,7 @@ pub mod queue_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -12999,7 +13081,7 @@ pub mod queue_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DescribeQueueConfigSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -13009,7 +13091,7 @@ pub mod queue_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -13045,7 +13127,7 @@ pub mod queue_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AlterQueueConfigSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -13055,7 +13137,7 @@ pub mod queue_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -13090,7 +13172,7 @@ pub mod queue_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ResetQueueSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -13100,7 +13182,7 @@ pub mod queue_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -13135,7 +13217,7 @@ pub mod queue_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteQueueSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -13145,7 +13227,7 @@ pub mod queue_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -13180,7 +13262,7 @@ pub mod queue_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RedriveQueueSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -13190,7 +13272,7 @@ pub mod queue_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -13226,7 +13308,7 @@ pub mod queue_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RedriveSelectionSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -13236,7 +13318,7 @@ pub mod queue_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -13272,7 +13354,7 @@ pub mod queue_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListQueueRecordsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -13282,7 +13364,7 @@ pub mod queue_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -13318,7 +13400,7 @@ pub mod queue_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AlterQueueRecordsSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -13328,7 +13410,7 @@ pub mod queue_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -13620,7 +13702,7 @@ pub mod registry_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.RegistryService/CallRegistry",
             );
@@ -13629,7 +13711,8 @@ pub mod registry_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.RegistryService", "CallRegistry"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn describe_registry(
             &mut self,
@@ -13643,7 +13726,7 @@ pub mod registry_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.RegistryService/DescribeRegistry",
             );
@@ -13652,7 +13735,8 @@ pub mod registry_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.RegistryService", "DescribeRegistry"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Changes the cluster's role. Repeating a change has no effect.
         pub async fn alter_registry(
@@ -13670,7 +13754,7 @@ pub mod registry_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.RegistryService/AlterRegistry",
             );
@@ -13679,7 +13763,8 @@ pub mod registry_service_client {
                 .insert(
                     GrpcMethod::new("timberline.v1.RegistryService", "AlterRegistry"),
                 );
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
     }
 }
@@ -13826,7 +13911,7 @@ pub mod registry_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CallRegistrySvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -13836,7 +13921,7 @@ pub mod registry_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -13872,7 +13957,7 @@ pub mod registry_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DescribeRegistrySvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -13882,7 +13967,7 @@ pub mod registry_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -13918,7 +14003,7 @@ pub mod registry_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AlterRegistrySvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -13928,7 +14013,7 @@ pub mod registry_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -14167,14 +14252,15 @@ pub mod delay_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.DelayService/EnableDelays",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.DelayService", "EnableDelays"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Finds the topic to which a topic's delayed records are written. Fails if there is none.
         pub async fn find_delay_topic(
@@ -14189,14 +14275,15 @@ pub mod delay_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.DelayService/FindDelayTopic",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.DelayService", "FindDelayTopic"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         pub async fn describe_delays(
             &mut self,
@@ -14213,14 +14300,15 @@ pub mod delay_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::codec::SizedCodec::default();
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/timberline.v1.DelayService/DescribeDelays",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.DelayService", "DescribeDelays"));
-            self.inner.unary(req, path, codec).await
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
     }
 }
@@ -14363,7 +14451,7 @@ pub mod delay_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = EnableDelaysSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -14373,7 +14461,7 @@ pub mod delay_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -14408,7 +14496,7 @@ pub mod delay_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FindDelayTopicSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -14418,7 +14506,7 @@ pub mod delay_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -14453,7 +14541,7 @@ pub mod delay_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DescribeDelaysSvc(inner);
-                        let codec = crate::codec::SizedCodec::default();
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -14463,7 +14551,7 @@ pub mod delay_service_server {
                                 max_decoding_message_size,
                                 max_encoding_message_size,
                             );
-                        let res = grpc.unary(method, req).await;
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

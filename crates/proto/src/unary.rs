@@ -1,0 +1,111 @@
+//! Hides the message types of unary calls from tonic, which would otherwise be compiled once for
+//! each call. The generated clients and servers use this module.
+
+use bytes::{Buf, Bytes};
+use prost::Message;
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codegen::BoxFuture;
+use tonic::server::UnaryService;
+use tonic::{Request, Response, Status};
+
+use crate::codec::buffers;
+
+/// A message of any type.
+pub(crate) struct Outgoing(Box<dyn FnOnce(&mut EncodeBuf<'_>) + Send + Sync>);
+
+impl Outgoing {
+    pub(crate) fn new(message: impl Message + 'static) -> Outgoing {
+        Outgoing(Box::new(move |buffer| {
+            buffer.reserve(message.encoded_len());
+            message.encode_raw(buffer);
+        }))
+    }
+}
+
+/// Fails as tonic's own decoder does.
+fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
+    M::decode(bytes).map_err(|error| Status::internal(error.to_string()))
+}
+
+pub(crate) fn decode_response<M: Message + Default>(
+    response: Response<Bytes>,
+) -> Result<Response<M>, Status> {
+    let (metadata, bytes, extensions) = response.into_parts();
+    Ok(Response::from_parts(metadata, decode(bytes)?, extensions))
+}
+
+/// Sends [`Outgoing`] messages, and receives encoded ones without copying them.
+pub(crate) struct UntypedCodec;
+
+impl Codec for UntypedCodec {
+    type Encode = Outgoing;
+    type Decode = Bytes;
+    type Encoder = UntypedCodec;
+    type Decoder = UntypedCodec;
+
+    fn encoder(&mut self) -> UntypedCodec {
+        UntypedCodec
+    }
+
+    fn decoder(&mut self) -> UntypedCodec {
+        UntypedCodec
+    }
+}
+
+impl Encoder for UntypedCodec {
+    type Item = Outgoing;
+    type Error = Status;
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
+    }
+
+    fn encode(&mut self, item: Outgoing, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        item.0(buffer);
+        Ok(())
+    }
+}
+
+impl Decoder for UntypedCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
+    }
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}
+
+type ResponseFuture = BoxFuture<Response<Outgoing>, Status>;
+
+/// A server's method of any type.
+pub(crate) struct Method(Box<dyn FnMut(Request<Bytes>) -> ResponseFuture + Send>);
+
+impl Method {
+    pub(crate) fn new<M, S>(mut method: S) -> Method
+    where
+        M: Message + Default,
+        S: UnaryService<M, Response: Message + 'static, Future: Send + 'static> + Send + 'static,
+    {
+        Method(Box::new(move |request| {
+            let (metadata, extensions, bytes) = request.into_parts();
+            let call = match decode(bytes) {
+                Ok(message) => method.call(Request::from_parts(metadata, extensions, message)),
+                Err(status) => return Box::pin(std::future::ready(Err(status))),
+            };
+            Box::pin(async move { Ok(call.await?.map(Outgoing::new)) })
+        }))
+    }
+}
+
+impl UnaryService<Bytes> for Method {
+    type Response = Outgoing;
+    type Future = ResponseFuture;
+
+    fn call(&mut self, request: Request<Bytes>) -> ResponseFuture {
+        self.0(request)
+    }
+}
