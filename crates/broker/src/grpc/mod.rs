@@ -22,6 +22,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::Stream;
+use futures::future::BoxFuture;
 use prost::Message;
 use timberline_node::{Call, Caller, Node, Session};
 use timberline_proto::error::{ApiError, Reason};
@@ -45,6 +46,7 @@ pub(crate) use health::Health;
 pub(crate) use server::serve;
 pub(crate) use waiting::reject_while_waiting;
 
+type UnaryFuture<'a, T> = BoxFuture<'a, Result<Response<T>, Status>>;
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// A client's stream of requests.
@@ -54,20 +56,32 @@ impl<T, S: Stream<Item = Result<T, Status>> + Send + Unpin + 'static> Requests<T
 
 /// One implementation of all services.
 #[derive(Clone)]
-struct Services(Arc<Node>);
+struct Services {
+    /// Hides the `Node`, whose whole structure the compiler would check for `Sync` in each method.
+    anonymous_session: Arc<dyn Fn() -> Session + Send + Sync>,
+}
 
 impl Services {
-    fn session<T>(&self, request: &Request<T>) -> Session {
-        let identified = request.extensions().get::<Session>().cloned();
-        identified.unwrap_or_else(|| Session::new(&self.0, Caller::client(None)))
+    fn new(node: Arc<Node>) -> Services {
+        Services {
+            anonymous_session: Arc::new(move || Session::new(&node, Caller::client(None))),
+        }
     }
 
-    async fn call<C: Call>(&self, request: Request<C>) -> Result<Response<C::Response>, Status> {
+    fn session<T>(&self, request: &Request<T>) -> Session {
+        let identified = request.extensions().get::<Session>().cloned();
+        identified.unwrap_or_else(&*self.anonymous_session)
+    }
+
+    fn call<C: Call>(&self, request: Request<C>) -> UnaryFuture<'static, C::Response> {
         let session = self.session(&request);
-        let response = session.call(request.into_inner()).await;
-        response
-            .map(Response::new)
-            .map_err(|error| error.to_status())
+        let request = request.into_inner();
+        Box::pin(async move {
+            match session.call(request).await {
+                Ok(response) => Ok(Response::new(response)),
+                Err(error) => Err(error.to_status()),
+            }
+        })
     }
 }
 
@@ -98,8 +112,12 @@ macro_rules! service {
     ($service:ident: $($name:ident($request:ident) -> $answer:ident;)* $({ $($rest:tt)* })?) => {
         #[tonic::async_trait]
         impl $service for Services {
-            $(async fn $name(&self, request: Request<$request>) -> Result<Response<$answer>, Status> {
-                self.call(request).await
+            // `async fn` would compile a second future for each method.
+            $(fn $name<'a: 'b, 'b>(&'a self, request: Request<$request>) -> UnaryFuture<'b, $answer>
+            where
+                Self: 'b,
+            {
+                self.call(request)
             })*
 
             $($($rest)*)?

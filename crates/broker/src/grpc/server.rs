@@ -45,7 +45,7 @@ pub(crate) fn serve(
     listener: Listener,
 ) -> Result<(Health, JoinHandle<()>), Error> {
     let limits = &node.config().limits;
-    let services = Services(Arc::clone(node));
+    let services = Services::new(Arc::clone(node));
     let receive = limits.message_bytes_max.as_usize() + MESSAGE_OVERHEAD_BYTES;
     let (reporter, health_service) = tonic_health::server::health_reporter();
     let reflection = |error: tonic_reflection::server::Error| Error::System {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use timberline_consensus::Envelope;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::{detail, internal as pb};
@@ -102,7 +103,25 @@ impl PeerCalls {
 }
 
 impl PeerCalls {
-    async fn perform(&self, request: pb::ForwardRequest) -> Result<bytes::Bytes, ApiError> {
+    /// Boxed outside of `async_trait`, whose lifetime bounds make the proof of `Send` slow to compile.
+    fn perform(
+        &self,
+        request: pb::ForwardRequest,
+    ) -> BoxFuture<'_, Result<bytes::Bytes, ApiError>> {
+        Box::pin(self.perform_unboxed(request))
+    }
+
+    /// Data waiting for a slow disk must not fill memory, however many partitions there are.
+    fn holds_too_much(&self) -> bool {
+        self.node().is_ok_and(|node| {
+            let limit = node.config.limits.broker_in_flight_bytes.0 / 2;
+            let held =
+                node.replicas.store.held_bytes() + node.replicas.shards.queued_peer_bytes() as u64;
+            held > limit.min(HELD_BYTES_MAX)
+        })
+    }
+
+    async fn perform_unboxed(&self, request: pb::ForwardRequest) -> Result<bytes::Bytes, ApiError> {
         let node = self.node()?;
         let Some(inbound) = Inbound::decode(&request.method, request.payload.clone())? else {
             let session = Session::new(&node, Caller::forwarded(request.caller));
@@ -384,15 +403,7 @@ impl PeerHandler for PeerCalls {
 
     async fn ready_for_entries(&self) {
         self.shards.ready_for_entries().await;
-        // Data waiting for a slow disk must not fill memory, however many partitions there are.
-        while let Ok(node) = self.node() {
-            let limit = node.config.limits.broker_in_flight_bytes.0 / 2;
-            let held =
-                node.replicas.store.held_bytes() + node.replicas.shards.queued_peer_bytes() as u64;
-            if held <= limit.min(HELD_BYTES_MAX) {
-                return;
-            }
-            drop(node);
+        while self.holds_too_much() {
             tokio::time::sleep(DISK_POLL_INTERVAL).await;
         }
     }
