@@ -9,6 +9,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::{detail, internal as pb};
 use tokio::time::Instant;
@@ -112,16 +113,16 @@ impl Session {
     /// # Errors
     /// `NO_LEADER` or any error from the call. After `PEER_UNREACHABLE` or `TIMEOUT`, the outcome
     /// is unknown.
-    pub(super) async fn forward_to_controller<C: Call>(
+    pub(super) async fn forward_to_controller(
         &self,
-        request: &C,
-    ) -> Result<C::Response, ApiError> {
+        request: pb::ForwardRequest,
+    ) -> Result<Bytes, ApiError> {
         let node = &self.node;
         let deadline = Instant::now() + CONTROLLER_WAIT;
         let mut changes = node.topology.changes();
         loop {
-            let error = match node.controller.forward(self.forward_request(request)).await {
-                Ok(payload) => return Payload::from_bytes(payload),
+            let error = match node.controller.forward(request.clone()).await {
+                Ok(payload) => return Ok(payload),
                 Err(error) => error,
             };
             // Only these errors guarantee that the call had no effect.

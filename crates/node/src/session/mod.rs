@@ -55,6 +55,7 @@ use crate::base::config::BrokerConfig;
 use crate::base::connected::{self, ConnectedClient, CountedConnection};
 use crate::base::lifecycle::{ActiveCall, Phase};
 use crate::node::Node;
+use crate::peer::calls::Payload;
 
 pub use access::{Operation, Resource};
 pub use caller::{Caller, Via};
@@ -301,7 +302,8 @@ impl Session {
             follows.map_err(|error| prefer_storage_error(&self.node.replicas.store, error))?;
         }
         if C::RUNS_ON_CONTROLLER && !self.is_from_peer() && !self.node.metadata.is_controller() {
-            return self.forward_to_controller(&request).await;
+            let forwarded = self.forward_to_controller(self.forward_request(&request));
+            return Payload::from_bytes(forwarded.await?);
         }
         match request.clone().execute(self).await {
             // The error is final only if the metadata is known to be current. The call had no
