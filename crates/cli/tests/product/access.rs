@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
+use timberline_test_support::base_port;
 
-use crate::dev::base_port;
 use crate::harness::{Broker, CommandOutput, binary, run, run_without_broker, wait_for};
 use crate::tls::Certificates;
 use crate::trio::{Trio, assert_each_once};

@@ -8,8 +8,8 @@
 use std::path::Path;
 
 use tempfile::TempDir;
+use timberline_test_support::base_port;
 
-use crate::dev::base_port;
 use crate::harness::{Broker, binary, run, run_without_broker, wait_for};
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/backup-v1");

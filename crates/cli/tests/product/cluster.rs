@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
-use timberline_workload::{Cluster, ClusterOptions};
+use timberline_test_support::{plan_cluster, start_cluster};
+use timberline_workload::Cluster;
 
 use crate::harness::{
     CommandOutput, binary, feed_through_two_kills, finish, run, run_drill, spawn, wait_for,
@@ -15,19 +16,16 @@ use crate::harness::{
 /// Brokers in racks a, b, c, …, each on free ports.
 pub(crate) struct Brokers {
     pub(crate) cluster: Cluster,
-    options: ClusterOptions,
     // The temporary directory, which is dropped last.
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 impl Brokers {
     pub(crate) fn start(count: usize) -> Brokers {
         let dir = tempfile::tempdir().unwrap();
-        let options = ClusterOptions::new(env!("CARGO_BIN_EXE_timberline"), dir.path(), count);
         let brokers = Brokers {
-            cluster: Cluster::start(&options).unwrap(),
-            options,
-            _dir: dir,
+            cluster: start_cluster(plan_cluster(dir.path(), count)),
+            dir,
         };
         brokers.wait_healthy(count);
         brokers
@@ -35,21 +33,17 @@ impl Brokers {
 
     /// Adds a broker with the next ID in the given rack.
     fn join(&self, rack: &str) -> Cluster {
-        self.join_as(self.options.brokers + 1, rack)
+        self.join_as(self.cluster.specs().count() + 1, rack)
     }
 
     /// Adds a broker with the given ID, a new data directory and new addresses.
     fn join_as(&self, number: usize, rack: &str) -> Cluster {
-        let mut specs = ClusterOptions {
-            dir: self.options.dir.join("joined"),
-            ..self.options.clone()
-        };
-        specs.brokers = number;
-        specs.racks = Vec::new();
-        let mut spec = specs.plan().unwrap().pop().unwrap();
+        let mut spec = plan_cluster(&self.dir.path().join("joined"), number)
+            .pop()
+            .unwrap();
         spec.rack = Some(rack.to_owned());
         spec.seeds = self.cluster.specs().next().unwrap().seeds.clone();
-        Cluster::start_all(&self.options.program, vec![spec]).unwrap()
+        start_cluster(vec![spec])
     }
 
     fn try_run(&self, args: &[&str], input: &[u8]) -> CommandOutput {

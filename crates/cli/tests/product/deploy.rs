@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
 
-use timberline_workload::BrokerAddresses;
+use timberline_test_support::free_address;
 
 use crate::harness::{Broker, binary, run, run_without_broker};
 
@@ -37,7 +37,7 @@ fn probe_queries_a_broker() {
 fn probe_reports_failure_and_times_out() {
     // With an unreachable seed, the broker starts but is not ready.
     let dir = tempfile::tempdir().unwrap();
-    let http = BrokerAddresses::free().unwrap().http.to_string();
+    let http = free_address().to_string();
     let mut child = binary()
         .args(["server", "--data-dir"])
         .arg(dir.path())

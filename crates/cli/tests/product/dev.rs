@@ -3,24 +3,13 @@
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
+use timberline_test_support::{base_port, watch_process};
 
 use crate::harness::{CommandOutput, binary, finish, run, signal, wait_for};
-
-/// Returns a distinct base port for each test, below the ephemeral range and above the range of
-/// `BrokerAddresses::free`.
-pub(crate) fn base_port() -> u16 {
-    static TESTS: AtomicUsize = AtomicUsize::new(0);
-    let slot = std::process::id() as usize + 97 * TESTS.fetch_add(1, Ordering::Relaxed);
-    let mut ports = (24_000..32_000).step_by(50).cycle().skip(slot % 160);
-    let is_free =
-        |port: &u16| (0..23).all(|at| TcpListener::bind(("127.0.0.1", port + at)).is_ok());
-    ports.find(is_free).unwrap()
-}
 
 struct Dev {
     dir: TempDir,
@@ -54,6 +43,8 @@ impl Dev {
     }
 
     fn up(&self) -> CommandOutput {
+        let grpc = format!("127.0.0.1:{}", self.base).parse().unwrap();
+        watch_process(1, &self.home().join("elsewhere/broker-1/log"), grpc);
         self.run(&[
             "up",
             "--brokers",

@@ -7,29 +7,23 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, ExitStatus, Output, Stdio};
 use std::sync::mpsc;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
-use timberline_workload::BrokerAddresses;
+pub(crate) use timberline_test_support::wait_for;
+use timberline_test_support::{TEST_TIMEOUT, free_address, isolated_command, watch_process};
 
-/// Timeout for commands.
-const TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for commands that manage their own brokers.
 const DRILL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time allowed for an interrupted command to stop its brokers.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn binary() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_timberline"));
+    let mut command = isolated_command(env!("CARGO_BIN_EXE_timberline"));
     // Isolate the test from the developer's environment.
     command.env("XDG_CONFIG_HOME", env!("CARGO_TARGET_TMPDIR"));
-    for (name, _) in std::env::vars() {
-        if name.starts_with("TIMBERLINE_") || name == "RUST_LOG" {
-            command.env_remove(name);
-        }
-    }
     command
 }
 
@@ -140,7 +134,7 @@ pub(crate) fn feed_through_two_kills(
 /// Waits for a child with piped output, killing it on timeout.
 #[track_caller]
 pub(crate) fn finish(child: Child) -> CommandOutput {
-    finish_within(child, TIMEOUT)
+    finish_within(child, TEST_TIMEOUT)
 }
 
 /// Like [`finish`], with a custom timeout.
@@ -221,7 +215,7 @@ impl Broker {
             dir,
             child: None,
             // Use a port that stays free across restarts.
-            grpc: BrokerAddresses::free().unwrap().grpc.to_string(),
+            grpc: free_address().to_string(),
             environment,
         };
         broker.spawn(flags);
@@ -245,6 +239,7 @@ impl Broker {
             .spawn()
             .unwrap();
         self.child = Some(child);
+        watch_process(1, &self.log_path(), self.grpc.parse().unwrap());
         let announced = wait_for("the broker to serve", || {
             let text = fs::read_to_string(&out).unwrap();
             text.contains("  data ").then_some(text)
@@ -334,25 +329,6 @@ impl Drop for Broker {
             let _ = child.kill();
             let _ = child.wait();
         }
-        if std::thread::panicking() {
-            eprintln!("the broker's log:\n{}", self.log());
-        }
-    }
-}
-
-/// Polls until the callback returns a value.
-#[track_caller]
-pub(crate) fn wait_for<T>(description: &str, mut check: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
-    loop {
-        if let Some(value) = check() {
-            return value;
-        }
-        assert!(
-            begun.elapsed() < TIMEOUT,
-            "waited too long for {description}"
-        );
-        std::thread::sleep(Duration::from_millis(5));
     }
 }
 

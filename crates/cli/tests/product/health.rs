@@ -7,8 +7,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use timberline_broker::config::{BrokerConfig, HostPorts, Maybe, Span, TlsUse};
 use timberline_broker::{Broker, RunningBroker};
-use timberline_workload::BrokerAddresses;
-use tokio::runtime::Runtime;
+use timberline_test_support::{BrokerRuntime, EmbeddedBroker, free_address};
 
 use crate::harness::{CommandOutput, binary, run, wait_for};
 
@@ -17,7 +16,8 @@ const MANUAL: &str = include_str!("../../../../docs/health.md");
 /// A broker in this process, so that faults can be injected. It has every task.
 struct Embedded {
     broker: RunningBroker,
-    runtime: Runtime,
+    runtime: BrokerRuntime,
+    _report: EmbeddedBroker,
     dir: TempDir,
 }
 
@@ -48,9 +48,9 @@ impl Embedded {
         config.listen.kafka_external = Maybe(Some(any_port));
         config.kafka.registry_listen = Maybe(Some(any_port));
         config.kafka.rest_listen = Maybe(Some(any_port));
-        let named = format!("THIRD://{}", BrokerAddresses::free().unwrap().grpc);
+        let named = format!("THIRD://{}", free_address());
         config.kafka.listeners = timberline_broker::config::Setting::from_text(&named).unwrap();
-        config.listen.peer = BrokerAddresses::free().unwrap().grpc;
+        config.listen.peer = free_address();
         config.cluster.seeds = HostPorts(vec![config.listen.peer.to_string()]);
         config.tier.url = path("store").display().to_string();
         config.tier.delete_delay = Span(1_000);
@@ -63,17 +63,25 @@ impl Embedded {
         config.tls.key_file = Maybe(Some(path("certificates/broker.key")));
         config.tls.ca_file = Maybe(Some(path("certificates/ca.pem")));
         tweak(&mut config);
-        let runtime = Runtime::new().unwrap();
-        let broker = runtime.block_on(Broker::start(config)).unwrap();
+        let report = EmbeddedBroker::new(config.broker.id);
+        let runtime = report.runtime();
+        let broker = runtime
+            .block_on(runtime.spawn(Broker::start(config)))
+            .unwrap()
+            .unwrap();
+        report.serves_at(broker.grpc_addr());
         Embedded {
             broker,
             runtime,
+            _report: report,
             dir,
         }
     }
 
     fn stop(self) -> TempDir {
         self.runtime.block_on(self.broker.shutdown()).unwrap();
+        drop(self.broker);
+        self.runtime.end();
         self.dir
     }
 

@@ -3,8 +3,6 @@
 
 use std::os::unix::process::CommandExt;
 
-use timberline_workload::BrokerAddresses;
-
 use crate::harness::{Broker, CommandOutput, binary, run, run_without_broker, wait_for};
 use crate::trio::Trio;
 
@@ -17,7 +15,7 @@ fn script(line: &str, address: &str) -> CommandOutput {
 }
 
 fn free_address() -> String {
-    BrokerAddresses::free().unwrap().grpc.to_string()
+    timberline_test_support::free_address().to_string()
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use rustix::process::Signal;
 use timberline_client::{Client, ClientOptions};
 use timberline_mirror::{Mirror, Options};
-use timberline_workload::BrokerAddresses;
+use timberline_test_support::free_address;
 use tokio::runtime::Runtime;
 
 use crate::harness::{Broker, finish, random, run, signal, spawn, wait_for};
@@ -22,7 +22,7 @@ fn source() -> (Broker, String) {
 
 /// Starts a source broker with additional `server` flags.
 pub(crate) fn source_with(flags: &[&str]) -> (Broker, String) {
-    let address = BrokerAddresses::free().unwrap().kafka.unwrap().to_string();
+    let address = free_address().to_string();
     let broker = Broker::start_with(&[&["--kafka-listen", &address], flags].concat());
     (broker, address)
 }
@@ -318,7 +318,7 @@ fn a_secured_cluster_is_copied_with_its_users() {
     let access = [("MODE", "enforce"), ("SUPER_USERS", "client,alice")];
     let access = access.map(|(key, value)| (format!("TIMBERLINE_ACCESS__{key}"), value.to_owned()));
     environment.extend(access);
-    let address = BrokerAddresses::free().unwrap().kafka.unwrap().to_string();
+    let address = free_address().to_string();
     let source_broker = Broker::start_in(environment, &["--kafka-listen", &address]);
     let target = Broker::start();
     let (ca, certificate, key) = ("ca.pem", "client.pem", "client.key");

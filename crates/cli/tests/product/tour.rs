@@ -9,8 +9,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
+use timberline_test_support::base_port;
 
-use crate::dev::base_port;
 use crate::harness::{binary, run};
 
 /// A command from the tour and its expected output.

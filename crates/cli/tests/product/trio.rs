@@ -1,28 +1,28 @@
 //! Three brokers as processes, each of which can be started again with another configuration.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::process::Command;
 
 use tempfile::TempDir;
+use timberline_test_support::{plan_cluster, start_broker};
 use timberline_workload::{BrokerAddresses, BrokerProcess, BrokerSpec};
 
-use crate::dev::base_port;
 use crate::harness::{CommandOutput, binary, run, wait_for};
 
 /// Three broker processes that are killed on drop.
 pub(crate) struct Trio {
-    dir: TempDir,
-    port: u16,
+    specs: Vec<BrokerSpec>,
     brokers: BTreeMap<u16, BrokerProcess>,
+    _dir: TempDir,
 }
 
 impl Trio {
     #[track_caller]
     pub(crate) fn start(environment: &[(String, String)]) -> Trio {
+        let dir = tempfile::tempdir().unwrap();
         let mut trio = Trio {
-            dir: tempfile::tempdir().unwrap(),
-            port: base_port(),
+            specs: plan_cluster(dir.path(), 3),
+            _dir: dir,
             brokers: BTreeMap::new(),
         };
         for id in 1..=3 {
@@ -32,7 +32,11 @@ impl Trio {
     }
 
     fn addresses(&self, id: u16) -> BrokerAddresses {
-        BrokerAddresses::from_base(self.port, usize::from(id) - 1).unwrap()
+        self.spec(id).addresses
+    }
+
+    fn spec(&self, id: u16) -> &BrokerSpec {
+        &self.specs[usize::from(id) - 1]
     }
 
     pub(crate) fn kafka(&self, id: u16) -> String {
@@ -47,26 +51,15 @@ impl Trio {
     /// Starts a stopped broker with the given environment.
     #[track_caller]
     pub(crate) fn restart(&mut self, id: u16, environment: &[(String, String)]) {
-        let log = self.dir.path().join(format!("{id}.log"));
-        let spec = BrokerSpec {
-            id: id.into(),
-            rack: Some(id.to_string()),
-            seeds: [1, 2, 3].map(|id| self.addresses(id).peer).into(),
-            addresses: BrokerAddresses {
-                kafka: None,
-                ..self.addresses(id)
-            },
-            ..BrokerSpec::single(self.data_dir(id), log).unwrap()
-        };
-        let program = Path::new(env!("CARGO_BIN_EXE_timberline"));
+        let mut spec = self.spec(id).clone();
         // Unlike a flag, this can be overridden by the test's variables.
-        let kafka = self.addresses(id).kafka.unwrap().to_string();
+        let kafka = spec.addresses.kafka.take().unwrap().to_string();
         let variables = [
             &[("TIMBERLINE_LISTEN__KAFKA".to_owned(), kafka)],
             environment,
         ]
         .concat();
-        let broker = spec.start_with(program, &variables).unwrap();
+        let broker = start_broker(&spec, &variables);
         self.brokers.insert(id, broker);
     }
 
@@ -108,13 +101,12 @@ impl Trio {
     }
 
     pub(crate) fn data_dir(&self, id: u16) -> std::path::PathBuf {
-        self.dir.path().join(id.to_string())
+        self.spec(id).data_dir.clone()
     }
 
     /// Returns a broker's log.
     pub(crate) fn log(&self, id: u16) -> String {
-        let log = self.dir.path().join(format!("{id}.log"));
-        std::fs::read_to_string(log).unwrap()
+        std::fs::read_to_string(&self.spec(id).log).unwrap()
     }
 }
 

@@ -2,76 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tempfile::TempDir;
 use timberline_client::{Client, ClientOptions, NewTopic, ProducerOptions, ProducerRecord};
-use timberline_workload::{BrokerProcess, BrokerSpec};
+pub(crate) use timberline_test_support::wait_for;
+use timberline_test_support::{SingleBroker, example, isolated_command};
 use tokio::task::JoinHandle;
-
-/// Timeout for every wait in these tests.
-const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How long a process is suspended. This is longer than the session timeout.
 const PAUSE: Duration = Duration::from_millis(1_800);
-
-/// Polls until the closure returns a value.
-#[track_caller]
-pub(crate) fn wait_for<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
-    loop {
-        if let Some(value) = poll() {
-            return value;
-        }
-        assert!(
-            begun.elapsed() < TIMEOUT,
-            "waited too long for {description}"
-        );
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
-/// Returns the build's binary directory. This test runs from its `deps` subdirectory.
-fn target() -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    test.ancestors().nth(2).unwrap().to_owned()
-}
-
-/// Returns the broker binary, building it if necessary. A workspace-wide test run has already built
-/// it.
-fn timberline() -> PathBuf {
-    let target = target();
-    let binary = target.join("timberline");
-    if !binary.exists() {
-        let profile = match target.file_name().unwrap().to_str().unwrap() {
-            "debug" => "dev",
-            other => other,
-        };
-        let built = Command::new(env!("CARGO"))
-            .args(["build", "--locked", "-p", "timberline-cli", "--profile"])
-            .arg(profile)
-            .status()
-            .unwrap();
-        assert!(built.success() && binary.exists(), "no {binary:?}");
-    }
-    binary
-}
-
-/// Builds a command that ignores the developer's Timberline and logging variables.
-fn command(binary: &Path) -> Command {
-    let mut command = Command::new(binary);
-    for (name, _) in std::env::vars() {
-        if name.starts_with("TIMBERLINE_") || name == "RUST_LOG" {
-            command.env_remove(name);
-        }
-    }
-    command.stdin(Stdio::null());
-    command
-}
 
 /// A process whose output goes to a file. Killed when dropped.
 pub(crate) struct Process {
@@ -149,8 +93,7 @@ impl Drop for Process {
 /// A broker that stores its data in a temporary directory. A killed group member keeps its
 /// partitions for one second.
 pub(crate) struct Broker {
-    process: BrokerProcess,
-    spec: BrokerSpec,
+    process: SingleBroker,
     dir: TempDir,
     grpc: String,
     started: usize,
@@ -159,14 +102,10 @@ pub(crate) struct Broker {
 impl Broker {
     pub(crate) fn start() -> Broker {
         let dir = TempDir::new().unwrap();
-        let mut spec = BrokerSpec::single(dir.path().join("data"), dir.path().join("log")).unwrap();
-        spec.flags = vec!["--set=groups.session_timeout=1s".to_owned()];
-        let mut process = spec.start(&timberline()).unwrap();
-        process.block_until_ready(TIMEOUT).unwrap();
+        let process = SingleBroker::start(dir.path(), "groups.session_timeout=1s");
         Broker {
+            grpc: process.address(),
             process,
-            grpc: spec.addresses.grpc.to_string(),
-            spec,
             dir,
             started: 0,
         }
@@ -174,9 +113,7 @@ impl Broker {
 
     /// Kills the broker and restarts it on the same port.
     pub(crate) fn kill_and_restart(&mut self) {
-        self.process.kill().unwrap();
-        self.process = self.spec.start(&timberline()).unwrap();
-        self.process.block_until_ready(TIMEOUT).unwrap();
+        self.process.kill_and_restart();
     }
 
     /// Returns a path in the broker's temporary directory.
@@ -191,12 +128,8 @@ impl Broker {
 
     /// Starts an example.
     pub(crate) fn example(&mut self, name: &str, args: &[&str]) -> Process {
-        let binary = target().join("examples").join(name);
-        assert!(
-            binary.exists(),
-            "a plain `cargo test` builds the examples; here: cargo build -p timberline-client --examples"
-        );
-        let mut example = command(&binary);
+        let mut example = isolated_command(example(name));
+        example.stdin(Stdio::null());
         example.args(args).env("TIMBERLINE_BOOTSTRAP", &self.grpc);
         Process::start(example, self.out(name))
     }

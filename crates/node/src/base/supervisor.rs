@@ -48,9 +48,12 @@ impl Lifecycle {
         run: impl FnOnce() + Send + 'static,
     ) -> std::io::Result<std::thread::JoinHandle<()>> {
         let lifecycle = Arc::clone(self);
+        // A process with several brokers tells their logs apart by span.
+        let span = tracing::Span::current();
         std::thread::Builder::new()
             .name(name.clone())
             .spawn(move || {
+                let _span = span.entered();
                 if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
                     lifecycle.fail_internally(&format!(
                         "the thread {name} panicked: {}",

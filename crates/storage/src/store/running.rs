@@ -124,8 +124,9 @@ fn spawn(
     name: String,
     work: impl FnOnce() + Send + 'static,
 ) -> Result<JoinHandle<()>> {
-    let store = store.clone();
+    let (store, span) = (store.clone(), tracing::Span::current());
     let contained = move || {
+        let _span = span.entered();
         if catch_unwind(AssertUnwindSafe(work)).is_err() {
             // Poison the store so that callers waiting for this thread fail instead of hanging.
             let thread = std::thread::current();

@@ -111,7 +111,7 @@ async fn totals_are_exact_through_kills_of_workers_and_the_broker() {
         }
         wait_for_progress(&broker, "billing").await;
         other.kill();
-        broker.kill_and_restart().await;
+        broker.kill_and_restart();
         broker.wait_for_members("billing", 1).await;
     }
     let orders = orders.stop().await;

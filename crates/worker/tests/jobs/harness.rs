@@ -4,63 +4,15 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tempfile::TempDir;
 use timberline_client::{
     Client, ClientOptions, ConsumedRecord, ConsumerOptions, GroupDescription, Isolation, NewTopic,
     Position, ProducerOptions, ProducerRecord,
 };
-use timberline_workload::{BrokerProcess, BrokerSpec};
-
-/// Timeout for every wait in these tests.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Polls until the condition holds.
-pub(crate) async fn until(description: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let began = Instant::now();
-    while !holds().await {
-        assert!(
-            began.elapsed() < TIMEOUT,
-            "waited too long until {description}"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
-/// Returns the build's binary directory. This test runs from its `deps` subdirectory.
-fn target() -> PathBuf {
-    std::env::current_exe()
-        .unwrap()
-        .ancestors()
-        .nth(2)
-        .unwrap()
-        .to_owned()
-}
-
-/// Returns the binary in `TIMBERLINE` or the workspace's binary, which is built if necessary.
-fn timberline() -> PathBuf {
-    let binary = std::env::var_os("TIMBERLINE").map_or(target().join("timberline"), PathBuf::from);
-    if !binary.exists() {
-        let mut build = Command::new(env!("CARGO"));
-        build.args(["build", "--locked", "-p", "timberline-cli"]);
-        build.args(target().ends_with("release").then_some("--release"));
-        assert!(
-            build.status().unwrap().success() && binary.exists(),
-            "no {binary:?}"
-        );
-    }
-    binary
-}
-
-pub(crate) fn example(name: &str) -> PathBuf {
-    let binary = target().join("examples").join(name);
-    assert!(
-        binary.exists(),
-        "a plain `cargo test` builds the examples; here: cargo build -p timberline-worker --examples"
-    );
-    binary
-}
+use timberline_test_support::SingleBroker;
+pub(crate) use timberline_test_support::{TEST_TIMEOUT as TIMEOUT, example, until_true as until};
 
 /// A process whose output goes to a file. Killed when dropped.
 pub(crate) struct Process {
@@ -147,8 +99,7 @@ impl Drop for Process {
 /// A broker in a temporary directory, in which the examples run too. A killed worker holds its
 /// partitions for 2 s.
 pub(crate) struct Broker {
-    process: BrokerProcess,
-    spec: BrokerSpec,
+    process: SingleBroker,
     address: String,
     pub(crate) client: Client,
     pub(crate) directory: TempDir,
@@ -158,12 +109,8 @@ impl Broker {
     /// Starts a broker with these topics and partition counts.
     pub(crate) async fn start(topics: &[(&str, i32)]) -> Broker {
         let directory = TempDir::new().unwrap();
-        let path = |name| directory.path().join(name);
-        let mut spec = BrokerSpec::single(path("data"), path("broker.log")).unwrap();
-        spec.flags = vec!["--set=groups.session_timeout=2s".to_owned()];
-        let mut process = spec.start(&timberline()).unwrap();
-        process.wait_ready(TIMEOUT).await.unwrap();
-        let address = spec.addresses.grpc.to_string();
+        let process = SingleBroker::start(directory.path(), "groups.session_timeout=2s");
+        let address = process.address();
         let client = Client::connect(ClientOptions::default().bootstrap([&address]))
             .await
             .unwrap();
@@ -176,7 +123,6 @@ impl Broker {
         }
         Broker {
             process,
-            spec,
             address,
             client,
             directory,
@@ -184,10 +130,8 @@ impl Broker {
     }
 
     /// Kills the broker and restarts it on the same port.
-    pub(crate) async fn kill_and_restart(&mut self) {
-        self.process.kill().unwrap();
-        self.process = self.spec.start(&timberline()).unwrap();
-        self.process.wait_ready(TIMEOUT).await.unwrap();
+    pub(crate) fn kill_and_restart(&mut self) {
+        self.process.kill_and_restart();
     }
 
     /// Starts an example with frequent checkpoints into `snapshots`; other arguments are separated

@@ -220,3 +220,21 @@ async fn a_rolling_restart_does_not_affect_a_producer() {
     }
     load.check(&cluster).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failure_report_has_each_brokers_own_log_and_health() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.at_mut(3).stop().await;
+    cluster.all_live().await;
+    let report = timberline_test_support::failure_report();
+    let parts = Vec::from_iter(report.split("── broker ").skip(1));
+    assert_eq!(parts.len(), 6, "{report}");
+    for (id, part) in (1..).zip(parts.chunks(2)) {
+        let own = part[0].matches(&format!("broker{{id={id}}}")).count();
+        assert!(
+            own > 0 && own == part[0].matches("broker{id=").count(),
+            "{report}"
+        );
+        assert_eq!(part[1].contains("ClusterHealth"), id != 3, "{report}");
+    }
+}

@@ -12,7 +12,7 @@ use crate::e2e::support::ProduceOutcome;
 
 #[tokio::test]
 async fn acknowledged_records_survive_a_leader_crash() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::start_for_failover(3).await;
     cluster.topic("t", 2, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
     for iteration in 0..3 {
@@ -32,7 +32,7 @@ async fn acknowledged_records_survive_a_leader_crash() {
 
 #[tokio::test]
 async fn a_follower_redirects_streams_and_forwards_unary_calls() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start_for_failover(3).await;
     let topic = cluster.topic("t", 1, 2).await;
     let leads = cluster.leader("t", 0).await;
     let leader = leads.leader_id.unwrap();
@@ -79,7 +79,7 @@ async fn a_follower_redirects_streams_and_forwards_unary_calls() {
 
 #[tokio::test]
 async fn one_request_can_span_several_leaders() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start_for_failover(3).await;
     cluster.topic("t", 6, 3).await;
     let record = |number: i32| ProduceRecord {
         value: Some(number.to_string().into()),
@@ -112,7 +112,7 @@ async fn one_request_can_span_several_leaders() {
 
 #[tokio::test]
 async fn a_leader_without_followers_acknowledges_nothing_and_steps_down() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::start_for_failover(3).await;
     cluster.topic("t", 1, 3).await;
     let leader = cluster.leader("t", 0).await.leader_id.unwrap();
     put(cluster.at(leader).channel(), once("t", 0, "kept", None))
@@ -179,7 +179,7 @@ async fn put_at_leader(cluster: &Cluster, topic: &Bytes, batch: &Bytes) -> Produ
 
 #[tokio::test]
 async fn a_batch_sent_again_to_the_next_leader_is_stored_once() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::start_for_failover(3).await;
     let topic = cluster.topic("t", 1, 3).await;
     let id = cluster.at(1).new_producer().await;
     let mut sequence = 0;
@@ -236,7 +236,7 @@ async fn a_batch_sent_again_to_the_next_leader_is_stored_once() {
 
 #[tokio::test]
 async fn streams_report_leader_changes_in_band() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start_for_failover(3).await;
     let topic = cluster.topic("t", 1, 3).await;
     // Start with the preferred leader, which regains leadership at the end.
     let first = cluster.preferred_leader("t", 0).await;
@@ -314,7 +314,7 @@ async fn streams_report_leader_changes_in_band() {
 
 #[tokio::test]
 async fn the_preferred_leaders_lead_again_when_they_are_back() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::start_for_failover(3).await;
     cluster.topic("t", 6, 3).await;
     let preferred = async |cluster: &Cluster| {
         until("the preferred leaders lead", async || {

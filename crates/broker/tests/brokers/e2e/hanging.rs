@@ -3,7 +3,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use timberline_node::config::Span;
 use timberline_node::{
@@ -13,24 +13,12 @@ use timberline_proto::v1::CreateTopicRequest;
 use timberline_record::{BatchBuilder, BatchOptions, ProducerStamp};
 use timberline_state::metadata::table::KafkaAddresses;
 use timberline_storage::disk::RealDisk;
+use timberline_test_support::until;
 use tokio::sync::oneshot;
 
-use crate::e2e::support::{TEST_TIMEOUT, config};
+use crate::e2e::support::config;
 
 const TIMEOUT_MS: i32 = 1000;
-
-async fn until<T>(description: &str, mut seen: impl AsyncFnMut() -> Option<T>) -> T {
-    let polling = async {
-        loop {
-            if let Some(seen) = seen().await {
-                return seen;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    let seen = tokio::time::timeout(TEST_TIMEOUT, polling).await;
-    seen.unwrap_or_else(|_| panic!("{description}"))
-}
 
 async fn start_node(directory: &Path) -> RunningNode {
     let mut config = config(directory);

@@ -93,13 +93,13 @@ async fn a_stalled_loop_is_reported_until_it_resumes() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+#[tokio::test]
 async fn a_blocked_worker_is_reported() {
     let broker = TestBroker::start().await;
     assert_eq!(broker.http("/livez").await.0, 200);
     let (free, held) = std::sync::mpsc::channel::<()>();
     let (begins, begun) = tokio::sync::oneshot::channel();
-    let held_up = tokio::spawn(async move {
+    let held_up = broker.runtime.spawn(async move {
         begins.send(()).unwrap();
         held.recv()
     });
@@ -108,7 +108,7 @@ async fn a_blocked_worker_is_reported() {
     begun.await.unwrap();
     // The blocked worker may have been polling sockets and timers. Wake another worker to take
     // over.
-    tokio::spawn(async {});
+    broker.runtime.spawn(async {});
     let body = probe_until(&broker, 503).await;
     assert!(body.starts_with("worker "), "{body}");
     free.send(()).unwrap();

@@ -14,13 +14,12 @@ use timberline_proto::v1::producer_service_client::ProducerServiceClient;
 use timberline_proto::v1::*;
 use timberline_record::{BatchBuilder, Codec, ProducerStamp, TimestampType};
 use timberline_storage::disk::{Disk, RealDisk};
+pub(crate) use timberline_test_support::TEST_TIMEOUT;
+use timberline_test_support::{BrokerRuntime, EmbeddedBroker, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
-
-/// Timeout for test waits: long enough for a slow machine, but short enough to detect a hang.
-pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct TestBroker {
     pub(crate) dir: PathBuf,
@@ -29,6 +28,8 @@ pub(crate) struct TestBroker {
     tweak: fn(&mut BrokerConfig),
     pub(crate) running: Option<RunningBroker>,
     pub(crate) channel: Channel,
+    embedded: EmbeddedBroker,
+    pub(crate) runtime: BrokerRuntime,
 }
 
 pub(crate) fn config(dir: &Path) -> BrokerConfig {
@@ -69,7 +70,14 @@ impl TestBroker {
     ) -> TestBroker {
         let mut config = config(&dir);
         tweak(&mut config);
-        let running = Broker::start_on(config, disk.clone()).await.unwrap();
+        let embedded = EmbeddedBroker::new(config.broker.id);
+        let runtime = embedded.runtime();
+        let running = runtime
+            .spawn(Broker::start_on(config, disk.clone()))
+            .await
+            .unwrap()
+            .unwrap();
+        embedded.serves_at(running.grpc_addr());
         let channel = connect(&running).await;
         TestBroker {
             dir,
@@ -78,6 +86,8 @@ impl TestBroker {
             tweak,
             running: Some(running),
             channel,
+            embedded,
+            runtime,
         }
     }
 
@@ -100,6 +110,7 @@ impl TestBroker {
         let done = tokio::task::spawn_blocking(move || work(&dir));
         done.await.unwrap();
         let running = self.start_again().await.unwrap();
+        self.embedded.serves_at(running.grpc_addr());
         self.channel = connect(&running).await;
         self.running = Some(running);
     }
@@ -119,17 +130,14 @@ impl TestBroker {
     async fn start_again(&self) -> Result<RunningBroker, Error> {
         let mut config = config(&self.dir);
         (self.tweak)(&mut config);
-        let mut result = Broker::start_on(config.clone(), self.disk.clone()).await;
-        for _ in 0..200 {
-            match result {
-                Err(Error::Storage(timberline_storage::Error::Locked { .. })) => {
-                    tokio::time::sleep(Duration::from_millis(20)).await;
-                    result = Broker::start_on(config.clone(), self.disk.clone()).await;
-                }
-                other => return other,
+        until("the directory is unlocked", async || {
+            let start = Broker::start_on(config.clone(), self.disk.clone());
+            match self.runtime.spawn(start).await.unwrap() {
+                Err(Error::Storage(timberline_storage::Error::Locked { .. })) => None,
+                result => Some(result),
             }
-        }
-        result
+        })
+        .await
     }
 
     pub(crate) fn admin(&self) -> AdminServiceClient<Channel> {

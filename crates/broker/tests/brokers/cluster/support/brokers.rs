@@ -28,16 +28,15 @@ impl Cluster {
         Self::start_with(count, |_| {}).await
     }
 
+    /// Like [`Cluster::start`], with the short election timeout that is the broker's default.
+    pub(crate) async fn start_for_failover(count: i32) -> Cluster {
+        Self::start_with(count, |config| {
+            config.cluster.election_timeout = BrokerConfig::default().cluster.election_timeout
+        })
+        .await
+    }
+
     pub(crate) async fn start_with(count: i32, tweak: fn(&mut BrokerConfig)) -> Cluster {
-        if std::env::var_os("RUST_LOG").is_some() {
-            let filter = tracing_subscriber::EnvFilter::from_default_env();
-            let subscriber = tracing_subscriber::fmt().with_env_filter(filter);
-            subscriber
-                .with_ansi(false)
-                .with_thread_names(true)
-                .try_init()
-                .ok();
-        }
         let mut cluster = Cluster::of(count);
         let members = cluster.members.values_mut();
         members.for_each(|member| tweak(&mut member.config));

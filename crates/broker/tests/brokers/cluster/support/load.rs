@@ -11,7 +11,9 @@ use tokio::task::JoinHandle;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::{Cluster, POLL_INTERVAL, TEST_TIMEOUT, channel, once, put, until};
+use super::{Cluster, TEST_TIMEOUT, channel, once, put, until};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Whether a client would retry after this error.
 fn should_retry(error: &ApiError) -> bool {
@@ -144,7 +146,7 @@ impl Sender {
                 address = match redirect.filter(|redirect| *redirect != address) {
                     Some(redirect) => redirect,
                     None => {
-                        tokio::time::sleep(POLL_INTERVAL).await;
+                        tokio::time::sleep(RETRY_INTERVAL).await;
                         let brokers = self.brokers.lock();
                         next += 1;
                         brokers[next % brokers.len()].clone()

@@ -12,9 +12,9 @@ use timberline_proto::v1::metadata_service_client::MetadataServiceClient;
 use timberline_proto::v1::producer_service_client::ProducerServiceClient;
 use timberline_proto::v1::*;
 use timberline_storage::disk::{Disk, FaultDisk};
+use timberline_test_support::{BrokerRuntime, ELECTION_TIMEOUT, EmbeddedBroker};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::runtime::Runtime;
 use tonic::transport::Channel;
 
 use crate::e2e::stall::{Gate, StallDisk};
@@ -28,38 +28,9 @@ pub(crate) struct Member {
     pub(crate) disk: FaultDisk,
     /// Stalls the broker's disk operations.
     pub(crate) gate: Option<Arc<Gate>>,
+    embedded: EmbeddedBroker,
     up: Option<Up>,
     forks: u64,
-}
-
-/// A runtime that can be dropped in any context. Its tasks end at their next await.
-struct BrokerRuntime(Option<Runtime>);
-
-impl BrokerRuntime {
-    fn new(id: i32) -> BrokerRuntime {
-        let mut builder = tokio::runtime::Builder::new_multi_thread();
-        builder.thread_name(format!("broker-{id}"));
-        BrokerRuntime(Some(
-            builder.worker_threads(2).enable_all().build().unwrap(),
-        ))
-    }
-
-    fn get(&self) -> &Runtime {
-        self.0.as_ref().unwrap()
-    }
-
-    /// Stops the runtime's tasks and waits for them. Blocking.
-    fn end(mut self) {
-        self.0.take().unwrap().shutdown_timeout(TEST_TIMEOUT);
-    }
-}
-
-impl Drop for BrokerRuntime {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
-        }
-    }
 }
 
 struct Up {
@@ -82,12 +53,14 @@ impl Member {
         config.listen.kafka = Maybe("127.0.0.1:0".parse().ok());
         config.listen.peer = peer.parse().unwrap();
         config.shutdown.drain_timeout = Span(500);
+        config.cluster.election_timeout = Span(ELECTION_TIMEOUT.as_millis() as u64);
         config.cluster.seeds = HostPorts(seeds.to_vec());
         Member {
             id,
             config,
             disk: FaultDisk::new(id as u64),
             gate: None,
+            embedded: EmbeddedBroker::new(id),
             up: None,
             forks: 0,
         }
@@ -96,16 +69,17 @@ impl Member {
     /// Starts the broker on its own runtime. Returns once it has joined a cluster.
     pub(crate) async fn start(&mut self) -> Result<(), Error> {
         assert!(self.up.is_none(), "broker {} is up", self.id);
-        let runtime = BrokerRuntime::new(self.id);
+        let runtime = self.embedded.runtime();
         let inner = self.disk.clone();
         let disk: Arc<dyn Disk> = match self.gate.clone() {
             Some(gate) => Arc::new(StallDisk { inner, gate }),
             None => Arc::new(inner),
         };
         let start = Broker::start_on(self.config.clone(), disk);
-        let started = runtime.get().spawn(start);
+        let started = runtime.spawn(start);
         let started = tokio::time::timeout(TEST_TIMEOUT, started);
         let broker = started.await.expect("it starts in time").unwrap()?;
+        self.embedded.serves_at(broker.grpc_addr());
         let address = format!("http://{}", broker.grpc_addr());
         let channel = Channel::from_shared(address).unwrap().connect_lazy();
         self.up = Some(Up {
@@ -140,10 +114,7 @@ impl Member {
     pub(crate) async fn stop(&mut self) {
         let Some(up) = self.up.take() else { return };
         let broker = Arc::clone(&up.broker);
-        let stopped = up
-            .runtime
-            .get()
-            .spawn(async move { broker.shutdown().await });
+        let stopped = up.runtime.spawn(async move { broker.shutdown().await });
         stopped.await.unwrap().unwrap();
         self.up = Some(up);
         self.crash(false).await;
