@@ -11,12 +11,16 @@ build:
 test:
     cargo test --workspace --locked
 
+# Runs the drills and simulations that `test` omits.
+slow *PART:
+    bash tests/slow {{PART}}
+
 # Tests one crate, for example `just test-one storage`.
 test-one CRATE *ARGS:
     cargo test -p timberline-{{CRATE}} {{ARGS}}
 
 lint:
-    cargo clippy --workspace --all-targets --locked -- -D warnings
+    cargo clippy --workspace --all-targets --test '*' --locked -- -D warnings
 
 fmt:
     cargo fmt --all
@@ -43,7 +47,7 @@ drill KIND *ARGS:
 
 # Runs long failure tests: 1 GiB during kills, pauses and drains; cluster resizing; two 2 GiB rebuilds.
 chaos:
-    CHAOS_BYTES=1073741824 cargo test --release --locked -p timberline-cli --test product -- --nocapture a_file_comes_back
+    CHAOS_BYTES=1073741824 cargo test --release --locked -p timberline-cli --test product -- --nocapture --ignored a_file_comes_back
     cargo run --release --bin timberline -- drill resize --times 6 --partitions 12 --rate 1500
     cargo run --release --bin timberline -- drill rebuild --size 2GiB --trimmed 256MiB --rate 10MB
     cargo run --release --bin timberline -- drill rebuild --size 2GiB --trimmed 0 --rate 10MB --by new-broker
@@ -70,7 +74,7 @@ churn MIB="1024":
 
 # Tests Flink, Kafka Streams, Spark and Connect while brokers and workers are killed, for example `just engines flink s3`.
 engines *ARGS:
-    cargo build --bin timberline
+    cargo build --profile test --bin timberline
     bash tests/integrations/engines/run {{ARGS}}
 
 # Runs a benchmark binary, for example `just bench disk_sync`.

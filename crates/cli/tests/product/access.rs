@@ -64,6 +64,7 @@ fn secured(certs: &Certificates, uses: &[(&str, &str)]) -> Vec<(String, String)>
 }
 
 #[test]
+#[ignore = "slow"]
 fn users_may_do_only_what_acls_allow() {
     let dir = tempfile::tempdir().unwrap();
     let certs = certificates(dir.path());
@@ -258,6 +259,7 @@ fn pages_require_authentication_but_probes_do_not() {
 
 /// Producers are unaffected while authentication is introduced and then enforced.
 #[test]
+#[ignore = "slow"]
 fn a_running_cluster_is_secured_step_by_step() {
     let dir = tempfile::tempdir().unwrap();
     let certs = certificates(dir.path());
@@ -324,6 +326,7 @@ fn a_running_cluster_is_secured_step_by_step() {
 
 /// Runs the first section of each page as written, in one shell and directory.
 #[test]
+#[ignore = "slow"]
 fn the_walkthroughs_run_one_after_another() {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
     // The pages must not use the current profile. This suite needs no curl.

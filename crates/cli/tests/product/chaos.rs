@@ -152,6 +152,7 @@ impl ChaosCluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_file_comes_back_byte_for_byte_whatever_happens_to_its_leaders() {
     let bytes = from_environment("CHAOS_BYTES", FILE_BYTES);
     let rng = SmallRng::seed_from_u64(from_environment("CHAOS_SEED", 1));
@@ -241,12 +242,14 @@ fn drill(args: &[&str]) -> serde_json::Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_grows_and_shrinks_without_affecting_clients() {
     let report = drill(&["resize", "-n", "1", "-p", "12", "-r", "300"]);
     assert_eq!(report["times"], 1, "{report}");
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_is_built_anew_from_sealed_segments_of_a_trimmed_log() {
     let load = ["--rate", "1MB", "--before", "200ms", "--size", "24MiB"];
     let report = drill(&[&["rebuild", "--trimmed", "8MiB"], load.as_slice()].concat());
@@ -269,6 +272,7 @@ fn numbers(log: &Path, what: &str, field: &str) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn records_written_during_a_segment_transfer_are_transferred_once() {
     let dir = tempfile::tempdir().unwrap();
     let options = RebuildOptions {

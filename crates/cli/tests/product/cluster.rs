@@ -139,6 +139,7 @@ pub(crate) fn lines(range: std::ops::Range<u32>) -> (Vec<String>, String) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn leader_crash_causes_no_loss_or_errors() {
     let mut brokers = Brokers::start(3);
     brokers.run(&["topic", "create", "t", "--replication-factor", "3"]);
@@ -167,6 +168,7 @@ fn leader_crash_causes_no_loss_or_errors() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn acknowledgements_stop_without_a_majority_and_resume_with_it() {
     let mut brokers = Brokers::start(3);
     brokers.run(&["topic", "create", "t", "--replication-factor", "3"]);
@@ -195,6 +197,7 @@ fn acknowledgements_stop_without_a_majority_and_resume_with_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_broker_joins_takes_a_partition_over_and_the_one_it_replaces_leaves() {
     let mut brokers = Brokers::start(3);
     let create = [
@@ -283,6 +286,7 @@ fn trim_reaches_the_leader_through_any_broker() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_drill_of_every_kind_loses_nothing() {
     for kind in ["leader-kill", "handoff", "rack-loss", "transfer"] {
         let load = ["-n", "2", "-p", "6", "-r", "300", "-o", "json"];
@@ -298,6 +302,7 @@ fn a_drill_of_every_kind_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn records_cross_slow_links_once_per_follower() {
     let link = ["--mbit", "100", "--round-trip", "10ms"];
     let load = [
@@ -322,12 +327,14 @@ fn records_cross_slow_links_once_per_follower() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_drill_reports_client_exit_immediately() {
     let ran = run_drill(vec!["drill", "leader-kill", "--client", "exit 3"]);
     ran.fails(1, &["the client program", "exit status: 3"]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rolling_restart_fails_no_record() {
     let load = ["-n", "1", "-p", "6", "-r", "300", "-o", "json"];
     let ran = run_drill([["drill", "roll", "--gap-max", "10s"].as_slice(), &load].concat());
@@ -448,6 +455,7 @@ fn broker_removed_while_paused_exits() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_broker_removed_while_down_exits_on_start() {
     for dies_first in [false, true] {
         let mut brokers = Brokers::start(4);
@@ -471,6 +479,7 @@ fn a_broker_removed_while_down_exits_on_start() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_broker_reports_a_leader_that_lacks_a_majority() {
     let mut brokers = Brokers::start(5);
     brokers.run(&["topic", "create", "t", "--replication-factor", "3"]);

@@ -232,6 +232,7 @@ fn invalid_arguments_are_usage_errors() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_bounded_read_times_out_without_a_broker() {
     let mut broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();

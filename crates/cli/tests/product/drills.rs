@@ -17,6 +17,7 @@ fn drill(args: &[&str]) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn responses_stay_correct_while_brokers_are_killed_and_cut_off() {
     // With this seed, the drill first kills two brokers, and then kills one broker while inbound
     // traffic to the others is blocked.
@@ -31,6 +32,7 @@ fn responses_stay_correct_while_brokers_are_killed_and_cut_off() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn damaged_broker_is_repaired_automatically() {
     let report = drill(&["damage", "-n", "3", "--size", "6MiB", "--seed", "1"]);
     assert_eq!(report["trials"], 3, "{report}");
@@ -41,6 +43,7 @@ fn damaged_broker_is_repaired_automatically() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn disk_loss_with_concurrent_faults_loses_no_records() {
     let report = drill(&["disk-loss", "-n", "3", "--partitions", "10", "--seed", "2"]);
     assert_eq!(report["times"], 3, "{report}");
@@ -50,6 +53,7 @@ fn disk_loss_with_concurrent_faults_loses_no_records() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn single_broker_serves_all_undamaged_records() {
     let single_broker = ["--brokers", "1", "--size", "6MiB"];
     let report = drill(&[&["damage", "-n", "6", "--seed", "1"][..], &single_broker].concat());
@@ -60,6 +64,7 @@ fn single_broker_serves_all_undamaged_records() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transactions_stay_atomic_when_brokers_are_killed() {
     let report = drill(&["transactions", "-n", "3", "-p", "4", "--quiet", "1s"]);
     assert_eq!(report["times"], 3, "{report}");
@@ -72,6 +77,7 @@ fn transactions_stay_atomic_when_brokers_are_killed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_exactly_once_pipeline_continues_after_each_restore() {
     let report = drill(&["restore", "-n", "3"]);
     assert_eq!(report["times"], 3, "{report}");
@@ -80,6 +86,7 @@ fn an_exactly_once_pipeline_continues_after_each_restore() {
 
 /// Resource use does not grow after the first day.
 #[test]
+#[ignore = "slow"]
 fn cluster_retains_no_state_for_departed_clients() {
     let report = drill(&["weeks", "--days", "3", "--portion", "10", "--expiry", "2s"]);
     let counts = report["counts"].as_object().unwrap();
@@ -95,6 +102,7 @@ fn cluster_retains_no_state_for_departed_clients() {
 
 /// `tests/operations/upgrade` runs this drill with a real older binary.
 #[test]
+#[ignore = "slow"]
 fn a_rolling_upgrade_omits_flags_that_the_old_binary_rejects() {
     let dir = tempfile::tempdir().unwrap();
     let older = dir.path().join("older");
@@ -111,6 +119,7 @@ fn a_rolling_upgrade_omits_flags_that_the_old_binary_rejects() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_ordered_queue_loses_and_repeats_no_accepted_record_when_brokers_are_killed() {
     let report = drill(&["queue", "--times", "2", "--ordered"]);
     for nothing in ["lost", "returned", "anomalies", "errors"] {

@@ -91,6 +91,7 @@ fn tail_and_bench_count_records() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_end_for_committed_readers_is_before_an_open_transaction() {
     let broker = Broker::start();
     transactional_topic(&broker);
@@ -148,6 +149,7 @@ fn produce_names_the_line_without_a_key_and_suspicious_line_ends() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_compacted_value_leaves_the_journal_and_the_rest_survives_a_crash() {
     let mut broker =
         Broker::start_with(&[&HOUSEKEEPING[..], &["--set", "storage.journal_bytes=1MiB"]].concat());

@@ -145,6 +145,7 @@ fn interrupted_benchmark_leaves_its_group() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_share_partitions_and_take_over_from_departed_members() {
     let broker = filled();
     let members = [
@@ -272,6 +273,7 @@ fn a_group_is_reset_and_deleted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn drills_of_groups_lose_nothing() {
     let load = ["-n", "1", "-r", "300", "-p", "6", "-c", "3", "-o", "json"];
     let drill = |kind: &str| {

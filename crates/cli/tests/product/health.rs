@@ -151,6 +151,7 @@ impl Embedded {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_task_is_documented_and_its_failure_is_reported_everywhere() {
     let embedded = Embedded::start(|_| {});
     let names = embedded.task_names();
@@ -196,6 +197,7 @@ fn acls_without_effect_are_a_warning() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_panic_of_any_task_stops_the_broker() {
     let mut embedded = Embedded::start(|_| {});
     // The audit trail is written by a thread, and a single broker has no seeds to wait for.
@@ -221,6 +223,7 @@ fn the_panic_of_any_task_stops_the_broker() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_feature_that_cannot_work_is_reported() {
     let embedded = Embedded::start(|config| config.cluster.founding_level = 4);
     embedded.assert_reported("backup", "requires feature level 7");

@@ -13,6 +13,7 @@ use crate::harness::{
 };
 
 #[test]
+#[ignore = "slow"]
 fn file_transfer_survives_broker_kills() {
     let mut broker = Broker::start();
     broker.run(&["topic", "create", "files"]).ok();

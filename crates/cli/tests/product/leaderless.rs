@@ -5,6 +5,7 @@ use crate::cluster::{Brokers, lines};
 use crate::harness::{run, wait_for};
 
 #[test]
+#[ignore = "slow"]
 fn leaderless_partitions_do_not_block_commands_on_other_partitions() {
     let mut brokers = Brokers::start(3);
     let create = ["topic", "create", "t", "--partitions", "3"];

@@ -62,11 +62,13 @@ fn all(broker: &Broker, topic: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_mirror_that_is_killed_copies_each_record_once() {
     copy_with_kills(Broker::start());
 }
 
 #[test]
+#[ignore = "slow"]
 fn killed_mirror_that_reassigns_offsets_copies_each_record_once() {
     copy_with_kills(Broker::start_with(&["--set", "cluster.founding_level=4"]));
 }
@@ -221,6 +223,7 @@ fn a_mirror_leaves_alone_what_it_did_not_copy() {
 /// Covers broker settings, a record over the target's size limit, names with the internal prefix, a
 /// topic with other writers, and groups that the target cannot accept.
 #[test]
+#[ignore = "slow"]
 fn uncopyable_items_are_reported_and_do_not_block_others() {
     let (source_broker, address) = source_with(&[
         "--set",
@@ -384,6 +387,7 @@ fn records_that_the_target_would_expire_earlier_are_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_policy_reaches_the_target_together_with_its_limits() {
     let ((source, address), dir) = (source(), tempfile::tempdir().unwrap());
     let trail = dir.path().join("audit");
@@ -411,6 +415,7 @@ fn a_new_policy_reaches_the_target_together_with_its_limits() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rejected_group_fails_the_mirror() {
     let ((source_broker, address), target) = (source(), Broker::start());
     source_broker.run(&["topic", "create", "t"]).ok();

@@ -26,6 +26,7 @@ fn bytes_out(brokers: &Brokers, id: i32) -> u64 {
 const RECORDS_PER_PHASE: u32 = 400;
 
 #[test]
+#[ignore = "slow"]
 fn consumer_fetches_from_its_rack_and_survives_replica_failures() {
     let mut brokers = Brokers::start(3);
     brokers.run(&["topic", "create", "t", "--replication-factor", "3"]);

@@ -21,6 +21,7 @@ fn drill(args: &[&str]) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn partitions_recover_after_losing_their_majority() {
     let report = drill(&["--at-rest"]);
     assert!(
@@ -31,6 +32,7 @@ fn partitions_recover_after_losing_their_majority() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_recovers_from_one_broker_and_rejects_an_old_directory() {
     let report = drill(&["--of", "cluster", "--at-rest"]);
     assert_eq!(report["partitions_recovered"], 3, "{report}");

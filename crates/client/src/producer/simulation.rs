@@ -589,6 +589,7 @@ fn run(seed: u64) -> HashMap<&'static str, u32> {
 /// No value is duplicated, lost, reordered, or written after being reported as unwritten, and no
 /// partition stays blocked.
 #[test]
+#[ignore = "slow"]
 fn random_faults_never_violate_the_guarantees() {
     let mut met: HashMap<&str, u32> = HashMap::new();
     for seed in 0..1500 {

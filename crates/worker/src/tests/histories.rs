@@ -1,7 +1,8 @@
 //! Randomized simulations of one partition with competing owners, kills, lost disks and failing
 //! stores. The committed output must match a failure-free model.
 //!
-//! `WORKER_SEEDS=1000 cargo test -p timberline-worker --lib histories` runs more seeds. A seed
+//! `WORKER_SEEDS=1000 cargo test -p timberline-worker --lib -- --include-ignored histories` runs
+//! more seeds. A seed
 //! determines the input and the owners' actions. Thread scheduling determines when merges finish
 //! and which upload a fault hits.
 
@@ -280,6 +281,7 @@ fn state_and_timers_agree_with_the_model() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn windows_and_late_events_agree_with_the_model() {
     check(Kind::Windows);
 }

@@ -182,6 +182,7 @@ async fn a_replica_that_lost_its_tail_is_repaired_and_rejoins_the_quorum() {
 /// The data directory was copied from a crashed broker and may predate the broker's registration.
 /// The broker learns of the registration from a majority.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_copy_that_predates_registration_does_not_vote() {
     let mut cluster = Cluster::start(5).await;
     cluster.topic("t", 1, 3).await;
@@ -289,6 +290,7 @@ async fn put_some(cluster: &Cluster, range: std::ops::Range<usize>) {
 /// Two of three brokers form a majority without the newest records: one was offline, and the other
 /// was restored from an older copy.
 #[tokio::test]
+#[ignore = "slow"]
 async fn vote_from_a_restored_directory_does_not_lose_acknowledged_records() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;

@@ -74,6 +74,7 @@ async fn an_only_replica_serves_its_records_again_once_a_read_error_has_passed()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_unreadable_journal_is_repaired_from_peers() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
@@ -132,6 +133,7 @@ async fn lose_tables(start: i64, headers: &[usize]) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_log_keeps_its_start_although_the_checkpoint_tables_are_unreadable() {
     tokio::join!(
         lose_tables(7, &[]),
@@ -180,6 +182,7 @@ async fn lose_membership(is_leader: bool) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_leader_regains_its_lost_membership() {
     lose_membership(true).await;
 }
@@ -187,11 +190,13 @@ async fn a_leader_regains_its_lost_membership() {
 /// The term does not change, so an entry that the follower appended on its own would pass for the
 /// leader's next one.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_follower_regains_its_lost_membership_without_diverging() {
     lose_membership(false).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_segment_that_cannot_be_deleted_is_reported_and_deleted_later() {
     let cluster = Cluster::start_with(1, |config| {
         config.log.housekeeping_interval = Span(200);
@@ -263,6 +268,7 @@ async fn trim(leader: &Member, before: i64) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_broker_that_cannot_read_its_identity_waits_for_its_disk() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
@@ -283,6 +289,7 @@ async fn a_broker_that_cannot_read_its_identity_waits_for_its_disk() {
 
 /// If they gave up their journals, no replica could become the leader.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_majority_with_unreadable_journals_waits_for_its_disks() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
@@ -397,6 +404,7 @@ async fn check_hung_disk(thread: &'static str) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_broker_whose_disk_hangs_sends_its_clients_away() {
     tokio::join!(
         check_hung_disk("shard-"),
@@ -406,6 +414,7 @@ async fn a_broker_whose_disk_hangs_sends_its_clients_away() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_trim_is_not_undone_by_a_power_loss() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
@@ -531,18 +540,21 @@ async fn crash_at_every_step(change: Change, replicas: i32, stride: usize) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_crash_at_any_step_of_a_creation_is_recoverable() {
     crash_at_every_step(Change::Create, 1, 3).await;
     crash_at_every_step(Change::Create, 3, 11).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_crash_at_any_step_of_a_deletion_is_recoverable() {
     crash_at_every_step(Change::Delete, 1, 3).await;
     crash_at_every_step(Change::Delete, 3, 11).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_crash_at_any_step_of_a_move_is_recoverable() {
     crash_at_every_step(Change::Move, 1, 23).await;
     crash_at_every_step(Change::Move, 3, 37).await;

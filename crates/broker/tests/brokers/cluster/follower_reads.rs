@@ -147,6 +147,7 @@ async fn a_quiescent_partition_is_read_to_its_end_at_every_replica() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn no_replica_serves_uncommitted_records() {
     let mut cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 1, 3).await;

@@ -188,6 +188,7 @@ async fn a_lost_rack_of_three_leaves_every_partition_serving() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn writes_stop_without_a_majority_and_resume_with_one() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
@@ -329,6 +330,7 @@ async fn a_leader_with_a_full_disk_transfers_leadership() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_broker_whose_disk_hangs_is_not_ready_and_sends_admin_calls_to_others() {
     let (mut cluster, gate) = (Cluster::of(3), Arc::new(Gate::default()));
     cluster.at_mut(1).gate = Some(Arc::clone(&gate));
@@ -366,6 +368,7 @@ async fn a_broker_whose_disk_hangs_is_not_ready_and_sends_admin_calls_to_others(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_controller_whose_syncs_hang_applies_forwarded_changes() {
     let mut cluster = Cluster::of(3);
     for member in cluster.members.values_mut() {
@@ -419,6 +422,7 @@ async fn clients_of_a_leader_whose_write_fails_are_sent_to_the_next_one() {
 /// If mmap is unsupported, the broker copies the data instead. After any other mmap error it cannot
 /// send entries, and must not remain leader merely by sending heartbeats.
 #[tokio::test]
+#[ignore = "slow"]
 async fn all_partitions_accept_records_while_mmap_fails_on_one_broker() {
     for (kind, leads_on) in [(ErrorKind::Unsupported, true), (ErrorKind::Other, false)] {
         let cluster = Cluster::start(3).await;

@@ -89,6 +89,7 @@ fn should_retry_change(error: &ApiError) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_change_whose_controller_died_is_made_once() {
     let mut cluster = Cluster::start(3).await;
     for iteration in 0..3 {

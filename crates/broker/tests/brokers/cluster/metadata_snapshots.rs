@@ -70,6 +70,7 @@ async fn knows(member: &Member, wanted: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn returning_and_new_brokers_catch_up_from_a_snapshot() {
     let mut cluster = Cluster::start(3).await;
     let deleted = cluster.topic("gone", 3, 3).await;

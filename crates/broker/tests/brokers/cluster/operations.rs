@@ -178,6 +178,7 @@ async fn a_reassignment_completes_after_leader_and_controller_crashes() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_decommissioned_broker_ends_empty_and_can_be_removed() {
     let mut cluster = Cluster::start(3).await;
     cluster.join(4).await;
@@ -283,6 +284,7 @@ async fn metric(member: &Member, name: &str) -> f64 {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn metadata_quorum_is_required_for_safe_stop_and_readiness() {
     let mut cluster = Cluster::start(3).await;
     cluster.all_live().await;

@@ -70,6 +70,7 @@ async fn a_returning_broker_serves_changes_made_while_it_was_offline() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn without_a_controller_negative_lookups_and_listings_fail() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("there", 1, 3).await;

@@ -94,6 +94,7 @@ async fn copy(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn transactional_copying_is_exactly_once_despite_crashes() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("in", PARTITIONS, 3).await;

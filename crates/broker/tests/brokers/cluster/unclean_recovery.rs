@@ -61,6 +61,7 @@ async fn hosts(cluster: &Cluster, topic: &str) -> Vec<i32> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_partition_recovers_from_one_replica_and_fences_the_old_majority() {
     let mut cluster = Cluster::of(5);
     cluster.start_all().await;

@@ -85,6 +85,7 @@ async fn check_stalled_thread(thread: &'static str, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "slow"]
 async fn a_stalled_loop_is_reported_until_it_resumes() {
     tokio::join!(
         check_stalled_thread("shard-", "shard 0 has been stalled for "),

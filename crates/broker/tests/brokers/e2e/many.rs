@@ -5,6 +5,7 @@ use timberline_proto::v1::*;
 use crate::e2e::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn thousands_of_partitions_in_one_topic_and_in_many() {
     let mut broker = TestBroker::start().await;
     let topic = broker.topic("wide", 5_000, &[]).await;

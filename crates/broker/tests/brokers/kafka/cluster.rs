@@ -438,6 +438,7 @@ async fn a_broker_with_a_failed_disk_answers_for_unknown_topics_and_disconnects(
 
 /// The broker cannot distinguish a failure of the other brokers from its own isolation.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_broker_without_a_controller_lists_all_brokers_and_disconnects() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;

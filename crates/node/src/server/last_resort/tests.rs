@@ -195,6 +195,7 @@ fn unnecessary_recovery_is_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn recovery_is_atomic_under_power_loss() {
     let whole = written();
     let before = inspect_test_disk(&whole);

@@ -8,6 +8,7 @@ fn expire_at_once(config: &mut BrokerConfig) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_pin_keeps_a_deleted_topic_until_it_is_restored() {
     let site = Site::start(1, expire_at_once).await;
     for topic in ["kept", "dropped"] {

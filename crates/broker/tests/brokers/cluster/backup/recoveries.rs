@@ -48,6 +48,7 @@ impl Site {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_rollback_restores_topics_and_positions_and_can_be_undone() {
     let mut site = Site::start(3, |config| config.backup.retention = Span(2_000)).await;
     site.create("t", &[]).await;
@@ -160,6 +161,7 @@ async fn a_surviving_producer_is_fenced_in_a_later_topic() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_rollback_from_a_copy_of_the_directory_keeps_the_later_points_apart() {
     let mut site = Site::start(1, |_| {}).await;
     site.create("t", &[]).await;

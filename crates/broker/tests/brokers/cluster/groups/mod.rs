@@ -118,6 +118,7 @@ async fn partitions_are_reassigned_when_members_leave_or_die() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn no_commit_is_lost_and_nothing_moves_when_coordinators_die() {
     let mut cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 4, 3).await;

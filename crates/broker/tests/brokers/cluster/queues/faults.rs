@@ -82,6 +82,7 @@ async fn stopping_a_broker_does_not_fail_the_attempts_in_progress() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn offsets_reused_after_unclean_recovery_are_delivered() {
     let mut site = Site::start(5, &[]).await;
     site.write(&["kept"]).await;

@@ -253,6 +253,7 @@ async fn metric(member: &Member, series: &str) -> f64 {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn tiering_is_enabled_under_load_and_survives_crashes() {
     let mut tiered = Tiered::start(3, |_| {}).await;
     tiered.cluster.topic("t", 1, 3).await;
@@ -329,6 +330,7 @@ async fn a_new_replica_copies_only_local_records_and_serves_all() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn size_retention_counts_each_record_once_also_after_a_failover() {
     let mut tiered = Tiered::start(3, |_| {}).await;
     tiered.create(1, 3).await;

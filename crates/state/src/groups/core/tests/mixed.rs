@@ -490,6 +490,7 @@ fn fails(seed: u64, bug: Option<Bug>) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_requests_produce_a_consistent_log() {
     let mut met: BTreeMap<&str, usize> = BTreeMap::new();
     for seed in 0..seeds(150) {

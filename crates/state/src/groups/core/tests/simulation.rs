@@ -516,6 +516,7 @@ impl Sim {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_histories() {
     let seeds = std::env::var("GROUPS_SEEDS").ok();
     let seeds = seeds.and_then(|seeds| seeds.parse().ok()).unwrap_or(500);
