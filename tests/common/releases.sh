@@ -1,11 +1,17 @@
 #!/usr/bin/env bash
-# Builds earlier releases from the repository's history. Source this file after packages.sh.
+# Unpacks earlier releases from RELEASES, or builds them from the repository's history. Source this file after packages.sh.
 
 # need_release COMMIT: sets RELEASE to the binary of that commit.
 need_release() {
-    local home=$TARGET/releases/$1
+    local home=$TARGET/releases/$1 archive=${RELEASES:-../shared/releases}/timberline-${1:0:7}.xz
     export RELEASE=$home/timberline
     [ ! -x "$RELEASE" ] || return 0
+    mkdir -p "$home"
+    # The archive may be for another architecture.
+    if [ -f "$archive" ] && xz -dc "$archive" >"$RELEASE.new" && chmod +x "$RELEASE.new" && "$RELEASE.new" --version >/dev/null; then
+        mv "$RELEASE.new" "$RELEASE"
+        return
+    fi
     git cat-file -e "$1^{commit}" 2>/dev/null || missing "this clone lacks the commit $1"
     mkdir -p "$home/source"
     git archive "$1" | tar -x -C "$home/source"
