@@ -52,7 +52,7 @@ def bytes_read_from_disk() -> int:
 
 
 def free_port() -> int:
-    return int(output(sys.executable, ROOT / "tests/kafka/free_port.py"))
+    return int(output(sys.executable, ROOT / "tests/common/ports.py"))
 
 
 @contextmanager

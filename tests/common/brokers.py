@@ -3,6 +3,7 @@
 import json
 import struct
 import subprocess
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,12 +18,17 @@ from tests.common.processes import (
     spawn,
     wait_for,
 )
+from tests.common.report import describe
 from tests.kafka.scenarios import wire
 
 GRPC, PEER, HTTP, KAFKA = range(4)
 FETCH = 1
 # The defaults of Kafka's consumers.
 FETCH_BYTES, FETCH_WAIT_MS = 1 << 20, 500
+# With the default, a busy machine causes elections. Benchmarks and tests of failover omit this.
+STABLE_LEADERS = {"cluster.election_timeout": "1s"}
+
+OPEN_CLUSTERS: set["Cluster"] = set()
 
 
 class Fetched(NamedTuple):
@@ -59,6 +65,7 @@ class Cluster:
         if len(self.brokers) > 1:
             command.append(f"--seeds={self.addresses(PEER)}")
         command += [f"--set={key}={value}" for key, value in self.settings.items()]
+        OPEN_CLUSTERS.add(self)
         self.processes[broker] = spawn(command, self.log(broker), self.variables)
 
     def start(self) -> None:
@@ -99,8 +106,17 @@ class Cluster:
             self.stop(broker)
             self.start()
 
+    def failure_report(self) -> str:
+        return "".join(describe(self.binary, self.log(broker)) for broker in self.brokers if self.log(broker).exists())
+
     def close(self) -> None:
-        self.kill(*self.processes)
+        """Kills the brokers. If an exception has led here, describes them first."""
+        try:
+            if self in OPEN_CLUSTERS and isinstance(sys.exc_info()[1], Exception):
+                print(self.failure_report(), file=sys.stderr)
+        finally:
+            OPEN_CLUSTERS.discard(self)
+            self.kill(*self.processes)
 
     def run(self, *arguments: object, timeout_s: float = TIMEOUT_S, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Runs a command of the CLI with the brokers' environment. Its error output is also appended to commands.log."""

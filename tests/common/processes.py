@@ -1,20 +1,24 @@
 """Child processes, loopback ports and polling for tests and benchmarks. Import as `tests.common.processes`."""
 
 import os
+import socket
 import subprocess
-import sys
 import time
 import urllib.request
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
+from tests.common.ports import reserve
+
 ROOT = Path(__file__).resolve().parents[2]
 TIMEOUT_S = 120
+# A long suite starts more clusters than there are blocks of ports.
+RESERVATIONS_MAX = 20
 
 T = TypeVar("T")
 
-_allocated_ports: set[int] = set()
+_reservations: list[socket.socket] = []
 
 
 class Failure(Exception):
@@ -41,12 +45,12 @@ def wait_for(goal: str, poll: Callable[[], T | None], timeout_s: float = TIMEOUT
 
 
 def free_ports() -> int:
-    """Returns the first of 24 unused ports. A range is never returned twice, because its server may only be restarting."""
-    while True:
-        port = int(subprocess.check_output([sys.executable, ROOT / "tests/kafka/free_port.py"]))
-        if port not in _allocated_ports:
-            _allocated_ports.add(port)
-            return port
+    """Returns the first of 50 unused ports. They stay reserved while their server restarts."""
+    port, reservation = reserve()
+    _reservations.append(reservation)
+    if len(_reservations) > RESERVATIONS_MAX:
+        _reservations.pop(0).close()
+    return port
 
 
 def http_get(port: int, path: str) -> str:

@@ -5,7 +5,7 @@
 readonly PAUSE_S=5              # how long a paused broker does not answer
 
 WORK=$(mktemp -d)
-BASE=$(python3 tests/kafka/free_port.py)
+BASE=$(python3 tests/common/ports.py)
 readonly WORK BASE
 export ENGINE_PORT=$((BASE + 9))    # for what an engine serves itself
 
@@ -19,6 +19,7 @@ start_cluster() { # [FLAG…]
 }
 finish() { # STATUS
     trap '' INT TERM
+    [ "$1" = 0 ] || python3 tests/common/report.py "$TIMBERLINE" "$WORK" || true
     jobs -p | xargs -r kill 2>/dev/null || true
     for cluster in "$WORK"/cluster*; do
         [ ! -d "$cluster" ] || "$TIMBERLINE" dev --dir "$cluster" down >/dev/null 2>&1 || true

@@ -18,12 +18,12 @@ from confluent_kafka import (
     TopicPartition,
 )
 
-from tests.common.brokers import KAFKA, Cluster
+from tests.common.brokers import KAFKA, STABLE_LEADERS, Cluster
 from tests.common.processes import check
 from tests.common.stores import S3
 
 BINARY = Path(os.environ["TIMBERLINE"]).resolve()
-SETTINGS = {"backup.interval": "24h", "storage.journal_bytes": "8MiB", "storage.pool_bytes": "64MiB"}
+SETTINGS = STABLE_LEADERS | {"backup.interval": "24h", "storage.journal_bytes": "8MiB", "storage.pool_bytes": "64MiB"}
 # Otherwise the old producers create their topic in the new cluster, which is then not empty.
 SETTINGS["kafka.auto_create_topics"] = "false"
 TOPIC, GROUP, PREFIX = "events", "readers", "backup"

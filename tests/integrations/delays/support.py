@@ -1,13 +1,12 @@
 """Brokers with the HTTP API."""
 
-import os
 import subprocess
 import time
 from pathlib import Path
 from typing import Any
 
 from tests.common.brokers import HTTP, KAFKA
-from tests.common.processes import free_ports, http_get, wait_for
+from tests.common.processes import http_get, wait_for
 from tests.integrations.registry.servers import RegistryCluster, call
 
 DAY_MS = 86_400_000
@@ -23,13 +22,6 @@ def after(delay_ms: int) -> dict[str, str]:
 
 
 class ApiCluster(RegistryCluster):
-    def __init__(self, directory: Path, size: int, settings: dict[str, object]) -> None:
-        super().__init__(directory, size, settings)
-        # Parallel workers must not choose the same ports.
-        worker, workers = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:]), int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-        while self.base_port // 50 % workers != worker:
-            self.base_port = free_ports()
-
     def api_port(self, broker: int = 1) -> int:
         return self.port(2, KAFKA) + broker
 

@@ -4,9 +4,10 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from tests.common.brokers import STABLE_LEADERS
 from tests.integrations.registry.servers import RegistryCluster
 
-SMALL = {"storage.journal_bytes": "16MiB", "storage.pool_bytes": "0B", "kafka.first_rebalance_delay": "0ms"}
+SMALL = STABLE_LEADERS | {"storage.journal_bytes": "16MiB", "storage.pool_bytes": "0B", "kafka.first_rebalance_delay": "0ms"}
 
 
 @pytest.fixture

@@ -36,7 +36,7 @@ from application import (
     unprocessed,
 )
 
-from tests.common.brokers import Cluster
+from tests.common.brokers import STABLE_LEADERS, Cluster
 from tests.common.processes import check, spawn, wait_for
 from tests.common.stores import S3, Hdfs, Store
 
@@ -67,7 +67,7 @@ class Scenario(contextlib.ExitStack):
         self.callback(store.kill)
 
     def start_cluster(self, name: str) -> Cluster:
-        settings = {**BROKER_SETTINGS, **self.store.settings(PREFIX), "backup.interval": "1s", "backup.pause_max": "1s"}
+        settings = {**STABLE_LEADERS, **BROKER_SETTINGS, **self.store.settings(PREFIX), "backup.interval": "1s", "backup.pause_max": "1s"}
         cluster = Cluster(self.directory / name, 3, BINARY, settings, self.store.credentials)
         self.callback(cluster.close)
         cluster.start()

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from clients import Reader, Writer
 
-from tests.common.brokers import HTTP, Cluster
+from tests.common.brokers import HTTP, STABLE_LEADERS, Cluster
 from tests.common.processes import TIMEOUT_S, check, http_get, wait_for
 from tests.common.stores import SECRET_KEY, Store
 
@@ -41,7 +41,7 @@ class Fixture(contextlib.ExitStack):
 
     def cluster(self, store: Store, size: int, settings: Mapping[str, object] | None = None) -> Cluster:
         """Returns a cluster that has not been started."""
-        settings = {**BROKER_SETTINGS, **TIER_SETTINGS, **store.settings(PREFIX), **(settings or {})}
+        settings = {**STABLE_LEADERS, **BROKER_SETTINGS, **TIER_SETTINGS, **store.settings(PREFIX), **(settings or {})}
         cluster = Cluster(self.directory / f"cluster-{len(self.clusters) + 1}", size, BINARY, settings, store.credentials)
         self.clusters.append(cluster)
         self.callback(cluster.close)

@@ -24,7 +24,7 @@ within() {
 start_brokers() { # COUNT
     [ -x "$TIMBERLINE" ] || fail "there is no $TIMBERLINE; build it, or name another with TIMBERLINE"
     WORK=$(mktemp -d)
-    BASE=$(python3 tests/kafka/free_port.py)
+    BASE=$(python3 tests/common/ports.py)
     trap 'finish $?' EXIT
     export TIMBERLINE_DEV_DIR=$WORK/cluster XDG_STATE_HOME=$WORK/state
     TIMBERLINE_BOOTSTRAP=$(seq -s , -f '127.0.0.1:%g' "$BASE" 10 $((BASE + 10 * $1 - 1)))
@@ -33,6 +33,7 @@ start_brokers() { # COUNT
 }
 finish() { # STATUS
     trap '' INT TERM
+    [ "$1" = 0 ] || python3 tests/common/report.py "$TIMBERLINE" "$WORK" || true
     jobs -p | xargs -r kill -9 2>/dev/null || true
     wait 2>/dev/null || true
     "$TIMBERLINE" dev down >/dev/null 2>&1 || true

@@ -118,6 +118,8 @@ def main() -> None:
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
         results += [passes(cluster, test) for test in selected.values() if test.kills_brokers]
+        if not all(results) and isinstance(cluster, Timberline):
+            print(cluster.servers.failure_report(), file=sys.stderr)
     print(f"{sum(results)} of {len(results)} tests passed on {cluster.name}")
     if not all(results):
         sys.exit(f"logs: {directory}")

@@ -41,6 +41,8 @@ from tiered import TieredLog
 from twin import Queries, differences
 from wire import TIMEOUT_S
 
+from tests.common.report import print_report
+
 STATES = ("running", "restarted")
 RESTORED = "restored"
 CONCURRENT_SHAPES = 4
@@ -244,6 +246,8 @@ async def run(directory: Path, clients: list[Client], shapes: list[Shape], state
                     if broker.name == "restarted":
                         await broker.restart(binary)  # the comparison has filled the cache
             await asyncio.gather(*(matrix.test(shape, log, broker) for shape, log in logs))
+        if matrix.counts["failed"]:
+            print_report(binary, processes.directory)
         return matrix.counts
 
 
@@ -279,6 +283,9 @@ def main(words: list[str]) -> int:
             subdirectory = directory / "-".join(states)
             subdirectory.mkdir()
             counts += asyncio.run(run(subdirectory, clients, shapes, states, short))
+    except Exception:
+        print_report(os.environ["TIMBERLINE"], directory)
+        raise
     finally:
         if os.environ.get("KEEP") == "1":
             print(f"the logs are below {directory}; each failures.log lists every failed read")

@@ -32,7 +32,7 @@ class Cluster(ABC):
     def __init__(self, directory: Path, size: int, producer_expiry_s: int) -> None:
         self.directory, self.producer_expiry_s = directory, producer_expiry_s
         self.brokers = set(range(1, size + 1))
-        self.base_port = int(subprocess.check_output([sys.executable, TESTS / "free_port.py"]))
+        self.base_port = int(subprocess.check_output([sys.executable, TESTS.parent / "common/ports.py"]))
         self.bootstrap = ",".join(f"127.0.0.1:{self.port(broker)}" for broker in self.brokers)
         self.options = {"bootstrap.servers": self.bootstrap, "log_level": 0, "reconnect.backoff.max.ms": 500}
         self.is_down = False

@@ -4,7 +4,7 @@
 mirrormaker() {
     local home=$WORK/mirrormaker old pid again java=(java -Xmx300m -cp "$HOMES/mirrormaker/lib/*:$HOMES/mirrormaker/classes")
     mkdir "$home"
-    old=$(python3 "$HERE/free_port.py")
+    old=$(python3 tests/common/ports.py)
     "$TIMBERLINE" dev --dir "$WORK/cluster-old" up --brokers 1 --base-port "$old" --detach >/dev/null
     "$TIMBERLINE" topic create moved --partitions 3 --bootstrap "127.0.0.1:$old" >/dev/null
     cat >"$home/properties" <<END

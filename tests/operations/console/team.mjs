@@ -14,7 +14,7 @@ const HOSTILE = "<img src=x onerror='window.hacked=1'> $(false)";
 const GROUP = `team-${HOSTILE}`;
 const PASSWORD = "pencil";
 const EVENTS = 230;
-const base = await freeBase();
+const base = freeBase();
 const certificates = `${TIMBERLINE_DEV_DIR}/certificates`;
 const http = (broker) => `127.0.0.1:${base + 2 + 10 * (broker - 1)}`;
 const run = (line, input) => timberline(line.split(" "), input);

@@ -20,7 +20,7 @@ const MIB = 1 << 20;
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const ok = (what) => console.log(`ok: ${what}`);
 
-const base = await freeBase();
+const base = freeBase();
 const http = (broker) => `127.0.0.1:${base + 2 + 10 * (broker - 1)}`;
 process.env.TIMBERLINE_BOOTSTRAP = [0, 10, 20].map((more) => `127.0.0.1:${base + more}`).join(",");
 timberline(["dev", "up", "--brokers", "3", "--racks", "a,b,c", "--base-port", String(base), "--detach"]);

@@ -10,6 +10,9 @@ import tempfile
 import time
 import urllib.error
 import urllib.request
+from pathlib import Path
+
+from tests.common.report import describe
 
 TL = os.environ["TIMBERLINE"]
 HERE = os.path.dirname(os.path.abspath(__file__))
@@ -65,8 +68,14 @@ class Rig:
     def __enter__(self):
         return self
 
-    def __exit__(self, *_):
+    def print_report(self):
+        for log in sorted(Path(self.dir).glob("b*.log")):
+            print(describe(TL, log), file=sys.stderr)
+
+    def __exit__(self, failure, *_):
         self.thaw()
+        if failure:
+            self.print_report()
         self.ctl("cut 12345678")
         self.power_off(sorted(self.mounted))
         self.server.kill()

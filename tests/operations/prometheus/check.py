@@ -3,8 +3,6 @@
 import argparse
 import json
 import pathlib
-import random
-import socket
 import subprocess
 import sys
 import time
@@ -13,17 +11,6 @@ import urllib.parse
 import urllib.request
 
 PATIENCE_S = 60
-
-
-def free_ports():
-    """The first of fifty ports that nobody listens on."""
-
-    def free(port):
-        with socket.socket() as one:
-            return one.connect_ex(("127.0.0.1", port)) != 0
-
-    bases = random.sample(range(15000, 30000, 50), 200)
-    return next(base for base in bases if all(free(base + at) for at in range(50)))
 
 
 class Prometheus:
@@ -144,8 +131,6 @@ def leader():
 
 
 def main():
-    if sys.argv[1] == "free-ports":
-        return print(free_ports())
     if sys.argv[1] == "leader":
         return leader()
     parser = argparse.ArgumentParser()

@@ -176,6 +176,8 @@ def main() -> None:
         cluster.start()
         cluster.create_topic("jobs", 3, {})
         violations = (under_faults if args.test == "checker" else rolling)(cleanup, directory, cluster, args)
+        if violations:
+            print(cluster.failure_report(), file=sys.stderr)
     if violations:
         sys.exit("\n".join([*violations[:12], f"FAILED: {len(violations)} violations; logs: {directory}"]))
     print("ok: no violations")
