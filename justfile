@@ -29,7 +29,7 @@ fmt:
 deny:
     cargo deny check
 
-# Builds the API documentation and fails on warnings, as CI does.
+# Builds the API documentation and fails on warnings.
 doc:
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 
