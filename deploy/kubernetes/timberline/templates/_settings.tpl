@@ -87,7 +87,7 @@ from it can delete the variable. A patch always replaces the arguments as a whol
 {{- $overrides := include "timberline.overrides" . | fromJson -}}
 {{- range include "timberline.defaultEnv" . | fromYamlArray }}
 {{- $isOverridden := hasKey $overrides .name }}
-{{- $value := ternary (get $overrides .name) .value $isOverridden }}
+{{- $value := ternary (get $overrides .name) (get . "value") $isOverridden }}
 {{- if and $value (or $isOverridden (regexMatch "^TIMBERLINE_(TLS|ACCESS)__" .name)) }}
 - --set
 - {{ printf "%s=%s" (trimPrefix "TIMBERLINE_" .name | replace "__" "." | lower) $value | toJson }}
