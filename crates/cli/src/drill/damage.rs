@@ -14,9 +14,10 @@ use crate::values::parse_size;
 /// Repeatedly damage a stopped broker's files: a byte, a page, the end of a file or a whole file.
 ///
 /// With three brokers under load, all records must be readable from the damaged broker's rack and
-/// the cluster must repair itself. With --brokers 1, all undamaged records must survive. Exit code
-/// 1 if a broker fails to start, a record is incorrect or lost, or damage remains. --seed
-/// reproduces the damage.
+/// the cluster must repair itself. With --brokers 1, all undamaged records must survive; a
+/// partition that has lost its last entry is recovered with `partition force-recover`. Exit code 1
+/// if a broker fails to start, a record is incorrect or lost, or damage remains. --seed reproduces
+/// the damage.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -56,8 +56,9 @@ fn disk_loss_with_concurrent_faults_loses_no_records() {
 #[ignore = "slow"]
 fn single_broker_serves_all_undamaged_records() {
     let single_broker = ["--brokers", "1", "--size", "6MiB"];
-    let report = drill(&[&["damage", "-n", "6", "--seed", "1"][..], &single_broker].concat());
-    assert_eq!(report["trials"], 6, "{report}");
+    // Trials 8, 15 and 22 destroy the end of a killed broker's log.
+    let report = drill(&[&["damage", "-n", "22", "--seed", "1"][..], &single_broker].concat());
+    assert_eq!(report["trials"], 22, "{report}");
     for nothing in ["not_started", "wrong", "lost", "errors"] {
         assert_eq!(report[nothing], 0, "{nothing}: {report}");
     }

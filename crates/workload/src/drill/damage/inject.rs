@@ -93,7 +93,7 @@ impl Trial {
             Target::Journal => vec![data_dir.join("journal")],
         };
         let at = (self.pick % files.len().max(1) as u64) as usize;
-        let Some(path) = files.into_iter().nth(at) else {
+        let Some(path) = files.get(at).cloned() else {
             let message = format!("{} has no file to be damaged", data_dir.display());
             return Err(Error::Invalid(message));
         };
@@ -143,6 +143,8 @@ impl Trial {
             description: format!("{} {done}", name.display()),
             bytes,
             partition: partition_of(&path).filter(|_| self.target != Target::Internal),
+            is_last_segment: files.get(at + 1).and_then(|next| partition_of(next))
+                != partition_of(&path),
         })
     }
 }
@@ -156,6 +158,8 @@ pub(super) struct InjectedDamage {
     pub(super) bytes: u64,
     /// The partition that owns the damaged segment, if it belongs to the drill topic.
     pub(super) partition: Option<i32>,
+    /// Whether that partition has no later segment.
+    pub(super) is_last_segment: bool,
 }
 
 /// Lists the segments of the topics selected by `wanted`, oldest first.

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use timberline_client::{Client, ProducerRecord};
+use timberline_client::{Client, ProducerRecord, Reason};
 
 use super::inject::{DamageKind, InjectedDamage, Target, Trial};
 use super::scan::{Scan, scan};
@@ -107,6 +107,20 @@ impl Harness {
             };
         let client = Client::connect(self.cluster.client_options()).await;
         let client = client.map_err(|error| failed(report, "connecting", &error))?;
+        // After a kill, only the segment itself may record the last entry. Without that entry, the
+        // partition has no leader until the operator accepts the loss.
+        if let Some(partition) = injected
+            .partition
+            .filter(|_| injected.is_last_segment && !trial.clean)
+        {
+            let admin = client.admin();
+            let recovered = admin.force_recover_partition(TOPIC, partition, &[], None, false);
+            if let Err(error) = recovered.await
+                && error.reason() != Some(Reason::MajorityAlive)
+            {
+                return Err(failed(report, "recovering", &error));
+            }
+        }
         let seen = scan(&client, TOPIC, &self.layout).await;
         let mut seen = seen.map_err(|error| failed(report, "reading", &error))?;
         // Count records lost from the end of a truncated log.
@@ -203,6 +217,7 @@ mod tests {
             description: String::new(),
             bytes: 2 << 20,
             partition: (target == Target::Segment).then_some(1),
+            is_last_segment: false,
         };
         let mut seen = Scan::default();
         seen.missing = missing.to_vec();
