@@ -1,6 +1,6 @@
 """Prints the recent log and the health report of each broker whose log is below a directory. Call it before the brokers are stopped.
 
-    python3 tests/common/report.py BINARY DIRECTORY
+    python3 tests/common/report.py BINARY DIRECTORY_OR_LOG
 """
 
 import os
@@ -32,6 +32,8 @@ def describe(binary: Path | str, log: Path) -> str:
 
 
 def print_report(binary: Path | str, directory: Path | str) -> None:
+    if Path(directory).is_file():
+        print(describe(binary, Path(directory)), file=sys.stderr)
     for parent, _, names in sorted(os.walk(directory)):
         for log in sorted(Path(parent, name) for name in names if name == "log" or name.endswith(".log")):
             with log.open(errors="replace") as file:

@@ -18,7 +18,7 @@ pub use embedded::{BrokerRuntime, EmbeddedBroker};
 pub use processes::{
     SingleBroker, example, isolated_command, plan_cluster, start_broker, start_cluster,
 };
-pub use report::{failure_report, watch_process};
+pub use report::{failure_report, watch_process, watch_stopped_cluster};
 pub use wait::{TEST_TIMEOUT, until, until_true, wait_for};
 
 /// The election timeout of tests that are not about failover. With the default, a busy machine

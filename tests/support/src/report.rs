@@ -72,11 +72,19 @@ pub fn watch_process(id: i32, log: &Path, grpc: SocketAddr) {
     watch(id, Log::File(log.to_owned()), Some(grpc));
 }
 
+/// Adds the logs that a failed drill has left in `dir` to the calling test's failure report.
+pub fn watch_stopped_cluster(dir: &Path) {
+    let logs = (1..).map(|id| (id, dir.join(format!("broker-{id}/log"))));
+    for (id, log) in logs.take_while(|(_, log)| log.exists()) {
+        watch(id, Log::File(log), None);
+    }
+}
+
 /// The recent log and the health report of each broker of the calling test.
 pub fn failure_report() -> String {
     let describe = |Watched { id, log, grpc }: &Watched| {
         let log = log.recent()?;
-        let health = grpc.map_or(Err("the broker has not started".to_owned()), health_at);
+        let health = grpc.map_or(Err("the broker is not running".to_owned()), health_at);
         let health = health.unwrap_or_else(|cause| format!("unknown: {cause}"));
         Some(format!(
             "── broker {id}: log\n{log}── broker {id}: health\n{health}\n"

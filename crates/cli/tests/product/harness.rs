@@ -13,7 +13,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 pub(crate) use timberline_test_support::wait_for;
-use timberline_test_support::{TEST_TIMEOUT, free_address, isolated_command, watch_process};
+use timberline_test_support::{
+    TEST_TIMEOUT, free_address, isolated_command, watch_process, watch_stopped_cluster,
+};
 
 /// Timeout for commands that manage their own brokers.
 const DRILL_TIMEOUT: Duration = Duration::from_secs(300);
@@ -178,7 +180,11 @@ pub(crate) fn run_drill<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> C
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    finish_within(command.spawn().unwrap(), DRILL_TIMEOUT)
+    let ran = finish_within(command.spawn().unwrap(), DRILL_TIMEOUT);
+    if let Some((_, rest)) = ran.err.split_once("Logs and data of the brokers are in ") {
+        watch_stopped_cluster(Path::new(rest.trim_end().trim_end_matches('.')));
+    }
+    ran
 }
 
 pub(crate) fn signal(pid: u32, signal: Signal) {
