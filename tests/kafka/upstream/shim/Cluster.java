@@ -73,6 +73,8 @@ public final class Cluster {
         var command = new ArrayList<>(List.of(System.getenv("TIMBERLINE"), "server", "--ephemeral", "--brokers", "" + size));
         // Some tests connect long before their first request. Kafka allows them ten minutes.
         var flags = new java.util.TreeMap<>(Map.of("kafka.partitions", "1", "listen.handshake_timeout", "10m"));
+        // With the default, a busy machine causes elections.
+        flags.put("cluster.election_timeout", "1s");
         if (isSecured) flags.putAll(Security.flags(settings));
         FLAGS.forEach((key, flag) -> {
             if (settings.containsKey(key)) flags.put(flag.split("=")[0], flag.split("=")[1].formatted(settings.get(key)));
