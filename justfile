@@ -20,7 +20,8 @@ test-one CRATE *ARGS:
     cargo test -p timberline-{{CRATE}} {{ARGS}}
 
 lint:
-    cargo clippy --workspace --all-targets --test '*' --locked -- -D warnings
+    cargo clippy --workspace --all-targets --locked -- -D warnings
+    cargo clippy --workspace --test sim --test crash --locked -- -D warnings
 
 fmt:
     cargo fmt --all
