@@ -132,6 +132,18 @@ groups:
             majority.
           runbook_url: docs/runbook/RackNotSurvivable.md
 
+      - alert: TimberlineNoRoomToRepair
+        expr: max by (cluster) (timberline_repair_space_missing_bytes) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The loss of a broker could not be repaired'
+          description: >-
+            After the loss of one broker in cluster "{{ $labels.cluster }}", {{ $value | humanize1024 }}B of replicas would fit on
+            no other disk.
+          runbook_url: docs/runbook/NoRoomToRepair.md
+
       - alert: TimberlineClockOff
         expr: abs(timberline_clock_offset_seconds) > 5
         for: 2m

@@ -18,7 +18,8 @@
 //!
 //! Separate scenarios cover `metadata` and corruption at rest, lost and restored `disks`, jumping
 //! `clocks`, slow `links`, `transactions`, `compaction`, `tiering` with restore points, `queues`,
-//! `delays`, and segment `reuse`. `twin` compares logs with and without a store.
+//! `delays`, disks without free `space`, and segment `reuse`. `twin` compares logs with and without
+//! a store.
 
 mod broker;
 mod checker;
@@ -45,6 +46,7 @@ mod regressions;
 mod replicas;
 mod reuse;
 mod scenario;
+mod space;
 mod stats;
 mod tiering;
 mod transactions;

@@ -574,6 +574,10 @@ impl World {
             | Rejection::Stopping
             | Rejection::Poisoned(_)
             | Rejection::NoSuccessor => Ok(()),
+            Rejection::DiskFull(_) => {
+                ensure!(self.brokers[broker].full, "n{node} claims a full disk");
+                Ok(())
+            }
             Rejection::Loading => Err(format!("n{node} claims to be restored")),
             Rejection::TimeUnknown | Rejection::RoomUnknown => {
                 Err(format!("n{node} claims to have a delay"))

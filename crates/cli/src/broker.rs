@@ -125,6 +125,19 @@ pub(crate) struct WaitArgs {
 }
 
 impl WaitArgs {
+    pub(crate) fn is_wanted(&self) -> bool {
+        self.wait
+    }
+
+    /// Sleeps until the next check. Returns false if the wait that has `begun` has timed out.
+    pub(crate) async fn pause(&self, begun: Instant) -> bool {
+        let has_time = begun.elapsed() <= self.wait_timeout;
+        if has_time {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        has_time
+    }
+
     /// Returns the operation's final state, or its current state without `--wait`.
     pub(crate) async fn wait(
         &self,
@@ -132,15 +145,19 @@ impl WaitArgs {
         mut operation: Operation,
     ) -> Result<Operation, Failure> {
         let begun = Instant::now();
+        let mut reported = String::new();
         while self.wait && operation.state == OperationState::Running {
-            if begun.elapsed() > self.wait_timeout {
+            if !operation.message.is_empty() && operation.message != reported {
+                reported.clone_from(&operation.message);
+                eprintln!("waiting: {reported}");
+            }
+            if !self.pause(begun).await {
                 return Err(Failure::timed_out(format!(
                     "{} of {} are done after {:?}; the operation is still running",
                     operation.done, operation.total, self.wait_timeout
                 ))
                 .next("Check its progress with `timberline broker operations`."));
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
             operation = admin.operation(&operation.operation_id).await?;
         }
         Ok(operation)

@@ -184,19 +184,22 @@ fn racks_of(status: &ClusterStatus) -> Vec<Rack<'_>> {
 }
 
 /// The JSON output of `cluster racks`.
-pub(crate) fn racks_value(status: &ClusterStatus) -> Value {
+pub(crate) fn racks_value(health: &timberline_client::ClusterHealth) -> Value {
+    let (status, outlook) = (&health.status, health.repair_outlook());
     let racks = racks_of(status).into_iter().map(|rack| {
         json!({"rack": rack.name, "brokers": rack.brokers, "partitions_at_risk": rack.at_risk})
     });
     json!({
         "rack_loss_survivable": status.rack_loss_survivable,
+        "room_to_repair": outlook.has_room,
+        "missing_bytes_by_broker": outlook.missing_bytes,
         "racks": racks.collect::<Vec<_>>(),
     })
 }
 
 async fn racks(common: &AdminArgs) -> Result<(), Failure> {
-    let status = common.admin().await?.cluster_info().await?;
-    print(common.output, &racks_value(&status), || {
+    let health = common.admin().await?.cluster_health().await?;
+    print(common.output, &racks_value(&health), || {
         let row = |rack: Rack<'_>| {
             let brokers: Vec<_> = rack.brokers.iter().map(i32::to_string).collect();
             vec![
@@ -206,8 +209,12 @@ async fn racks(common: &AdminArgs) -> Result<(), Failure> {
             ]
         };
         let headers = ["RACK", "BROKERS", "WITHOUT MAJORITY IF LOST"];
-        let rows = racks_of(&status).into_iter().map(row);
-        columns(&headers, &headers[2..], rows.collect())
+        let rows = racks_of(&health.status).into_iter().map(row);
+        let table = columns(&headers, &headers[2..], rows.collect());
+        format!(
+            "{table}\nroom to repair the loss of any broker: {}\n",
+            health.repair_outlook().text
+        )
     })
 }
 

@@ -27,6 +27,7 @@ mod delay;
 mod demo;
 mod dev;
 mod drill;
+mod estimate;
 mod explain;
 mod failure;
 mod generate;

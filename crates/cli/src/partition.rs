@@ -10,7 +10,7 @@ use crate::complete::topics;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, print};
-use crate::unclean_recovery;
+use crate::{estimate, unclean_recovery};
 
 /// List partitions, move replicas and transfer leadership.
 #[derive(Debug, Args)]
@@ -81,7 +81,7 @@ struct MoveArgs {
     common: AdminArgs,
 }
 
-/// Balance replicas or leaders across brokers with as few moves as possible.
+/// Balance disk use, write traffic and replica counts across brokers, in that order.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline partition balance --dry-run\n  timberline partition balance --wait\n  timberline partition balance --leaders          only transfer leadership to preferred leaders"
@@ -90,7 +90,10 @@ struct BalanceArgs {
     /// Only transfer leadership to preferred leaders; do not move replicas.
     #[arg(long)]
     leaders: bool,
-    /// Show the moves without applying them.
+    /// Make the cluster balance itself from now on, or no longer.
+    #[arg(long, value_parser = ["on", "off"], value_name = "STATE", conflicts_with_all = ["leaders", "dry_run", "wait"])]
+    continuous: Option<String>,
+    /// Show the moves and their effect without applying them.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -214,8 +217,16 @@ async fn balance(args: BalanceArgs) -> Result<(), Failure> {
     if args.leaders {
         return balance_leaders(&admin, &args).await;
     }
-    let (begun, moves) = admin.balance(args.dry_run).await?;
-    let waited = match begun {
+    if let Some(state) = &args.continuous {
+        admin.set_continuous_balancing(state == "on").await?;
+        let value = json!({"continuous": state == "on"});
+        return print(args.common.output, &value, || {
+            format!("continuous balancing is {state}\n")
+        });
+    }
+    let plan = admin.balance_with_plan(args.dry_run).await?;
+    let (moves, effect) = (plan.moves, plan.estimate.as_ref());
+    let waited = match plan.operation {
         Some(operation) => Some(args.waiting.wait(&admin, operation).await?),
         None => None,
     };
@@ -225,10 +236,21 @@ async fn balance(args: BalanceArgs) -> Result<(), Failure> {
     let value = json!({
         "operation": waited.as_ref().map(operation_value),
         "moves": moved.collect::<Vec<_>>(),
+        "estimate": effect.map(estimate::value),
+        "continuous": plan.is_continuous,
     });
     print(args.common.output, &value, || {
+        let mut details = String::new();
+        if args.dry_run {
+            details = estimate::text(effect);
+        }
+        if plan.is_continuous {
+            details += "\ncontinuous balancing is on\n";
+        }
         if moves.is_empty() {
-            return "replicas are already balanced\n".to_owned();
+            return format!(
+                "replicas are already balanced, as far as their sizes, the racks and free space allow\n{details}"
+            );
         }
         let row = |moved: &timberline_client::ReplicaMove| {
             vec![
@@ -239,7 +261,7 @@ async fn balance(args: BalanceArgs) -> Result<(), Failure> {
             ]
         };
         let headers = ["TOPIC", "PARTITION", "FROM", "TO"];
-        columns(&headers, &headers[1..], moves.iter().map(row).collect())
+        columns(&headers, &headers[1..], moves.iter().map(row).collect()) + &details
     })
 }
 

@@ -21,6 +21,7 @@ const PAGES: &[(&str, &str)] = &[
     page!("ElectionStorm"),
     page!("UnderReplicated"),
     page!("RackNotSurvivable"),
+    page!("NoRoomToRepair"),
     page!("ClockOff"),
     page!("CertificateExpires"),
     page!("Damaged"),

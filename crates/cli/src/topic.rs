@@ -1,6 +1,7 @@
 //! `timberline topic`.
 
 mod batch;
+mod replicas;
 mod show;
 mod skip_lost;
 mod tier;
@@ -37,6 +38,7 @@ enum TopicCommand {
     Describe(DescribeArgs),
     Config(ConfigArgs),
     AddPartitions(AddPartitionsArgs),
+    SetReplicationFactor(replicas::FactorArgs),
     Trim(TrimArgs),
     SkipLost(skip_lost::SkipLostArgs),
     Restore(restore::TopicArgs),
@@ -195,6 +197,7 @@ pub(crate) async fn run(args: TopicArgs) -> Result<(), Failure> {
         TopicCommand::List(args) => list(args).await,
         TopicCommand::Describe(args) => describe(args).await,
         TopicCommand::Config(args) => config(args).await,
+        TopicCommand::SetReplicationFactor(args) => replicas::run(args).await,
         TopicCommand::AddPartitions(args) => add_partitions(args).await,
         TopicCommand::Trim(args) => trim(args).await,
         TopicCommand::SkipLost(args) => skip_lost::run(args).await,

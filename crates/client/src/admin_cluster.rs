@@ -7,7 +7,8 @@ use crate::admin::{Admin, request_id};
 use crate::error::{Error, Result};
 use crate::ids::by_name;
 use crate::operations::{
-    CanStop, ForcedRecovery, LeaderMove, Operation, Reassignment, ReplicaMove,
+    BalancePlan, CanStop, CopyEstimate, ForcedRecovery, LeaderMove, Operation, Reassignment,
+    ReplicaMove,
 };
 use crate::types::BrokerInfo;
 
@@ -167,13 +168,77 @@ impl Admin {
         validate_only: bool,
     ) -> BoxFuture<'_, Result<(Option<Operation>, Vec<ReplicaMove>)>> {
         Box::pin(async move {
+            let plan = self.balance_with_plan(validate_only).await?;
+            Ok((plan.operation, plan.moves))
+        })
+    }
+
+    /// Like [`Admin::balance`], but also returns the expected effect.
+    ///
+    /// # Errors
+    /// The request fails or times out.
+    pub fn balance_with_plan(&self, validate_only: bool) -> BoxFuture<'_, Result<BalancePlan>> {
+        Box::pin(async move {
             let request = v1::BalanceRequest {
                 request_id: request_id(),
                 validate_only,
             };
             let response = call!(self, "Balance", balance, request)?;
-            let moves = response.moves.into_iter().map(ReplicaMove::from).collect();
-            Ok((response.operation.map(Operation::from), moves))
+            Ok(BalancePlan {
+                operation: response.operation.map(Operation::from),
+                moves: response.moves.into_iter().map(ReplicaMove::from).collect(),
+                estimate: response.estimate.map(CopyEstimate::from),
+                is_continuous: response.continuous,
+            })
+        })
+    }
+
+    /// Turns continuous balancing on or off for the cluster.
+    ///
+    /// # Errors
+    /// `NOT_SUPPORTED` below feature level 15.
+    pub fn set_continuous_balancing(&self, enabled: bool) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let request = v1::SetContinuousBalancingRequest {
+                request_id: request_id(),
+                enabled,
+            };
+            call!(
+                self,
+                "SetContinuousBalancing",
+                set_continuous_balancing,
+                request
+            )
+            .map(drop)
+        })
+    }
+
+    /// Begins to add or remove replicas of every partition of a topic. Returns the expected effect,
+    /// if all brokers report their disks.
+    ///
+    /// # Errors
+    /// `UNKNOWN_TOPIC`, `INVALID_REPLICATION_FACTOR`, `REASSIGNMENT_IN_PROGRESS`; `NOT_ENOUGH_BROKERS`
+    /// if the replicas do not fit; `NOT_SUPPORTED` below feature level 15.
+    pub fn set_replication_factor<'a>(
+        &'a self,
+        topic: &'a str,
+        replication_factor: i32,
+        validate_only: bool,
+    ) -> BoxFuture<'a, Result<Option<CopyEstimate>>> {
+        Box::pin(async move {
+            let request = v1::SetReplicationFactorRequest {
+                request_id: request_id(),
+                topic: Some(by_name(topic)),
+                replication_factor,
+                validate_only,
+            };
+            let response = call!(
+                self,
+                "SetReplicationFactor",
+                set_replication_factor,
+                request
+            )?;
+            Ok(response.estimate.map(CopyEstimate::from))
         })
     }
 

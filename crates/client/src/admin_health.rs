@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 pub use timberline_proto::health::Problem as HealthProblem;
-use timberline_proto::health::problems;
+pub use timberline_proto::health::RepairOutlook;
+use timberline_proto::health::{problems, repair_outlook};
 use timberline_proto::v1;
 use tonic::{Response, Status};
 
@@ -83,6 +84,11 @@ fn task_status(task: v1::TaskStatus) -> TaskStatus {
 }
 
 impl ClusterHealth {
+    /// Whether there is room to repair the loss of any one broker.
+    pub fn repair_outlook(&self) -> RepairOutlook {
+        repair_outlook(&self.view)
+    }
+
     fn live_brokers(&self) -> BTreeSet<i32> {
         let live = self
             .status

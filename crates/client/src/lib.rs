@@ -90,7 +90,7 @@ pub use admin_delays::{
     DELIVER_AT_HEADER, DelayPartition, DelayStatus, DelayTopic, ScheduledRecord,
 };
 pub use admin_explain::{AffectedPartition, GroupExplanation, GroupFinding};
-pub use admin_health::{ClusterHealth, HealthProblem, TaskState, TaskStatus};
+pub use admin_health::{ClusterHealth, HealthProblem, RepairOutlook, TaskState, TaskStatus};
 pub use admin_logs::COMPACTION_LEVEL;
 pub use admin_queue_records::{RecordAction, RecordFilter, RecordState, UnfinishedRecord};
 pub use admin_queues::{
@@ -116,8 +116,9 @@ pub use group::{
     MemberState, OffsetCommit, PendingCommit, RebalanceListener, Revocation, TopicPartition,
 };
 pub use operations::{
-    BrokerState, CanStop, CriticalRack, ForcedRecovery, FragileRack, LeaderMove, Operation,
-    OperationKind, OperationState, PartitionAtRisk, Reassignment, ReplicaMove, SurvivingReplica,
+    BalancePlan, BrokerState, CanStop, CopyEstimate, CriticalRack, DiskEstimate, ForcedRecovery,
+    FragileRack, LeaderMove, Operation, OperationKind, OperationState, PartitionAtRisk,
+    Reassignment, ReplicaMove, SurvivingReplica,
 };
 pub use options::{
     ClientOptions, Codec, ConsumerOptions, Isolation, Login, OffsetReset, ProducerOptions,

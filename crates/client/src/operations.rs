@@ -1,5 +1,7 @@
 //! Types for broker states, replica and leader moves, and long-running operations.
 
+use std::time::Duration;
+
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
@@ -133,6 +135,65 @@ pub struct ReplicaMove {
     pub from: i32,
     /// The destination broker.
     pub to: i32,
+}
+
+/// The moves that balance a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BalancePlan {
+    /// `None` for a dry run, or if the cluster is balanced.
+    pub operation: Option<Operation>,
+    /// The first 1,000 moves.
+    pub moves: Vec<ReplicaMove>,
+    /// Their effect, if all brokers report their disks.
+    pub estimate: Option<CopyEstimate>,
+    /// Whether continuous balancing is on.
+    pub is_continuous: bool,
+}
+
+/// The expected effect of adding and removing replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CopyEstimate {
+    /// The disks of the live brokers.
+    pub disks: Vec<DiskEstimate>,
+    /// The bytes to copy.
+    pub bytes: i64,
+    /// The time that this takes at `cluster.transfer_rate`.
+    pub duration: Duration,
+}
+
+/// A broker's disk before and after a change.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DiskEstimate {
+    /// The broker.
+    pub broker_id: i32,
+    /// Its rack, if configured.
+    pub rack: Option<String>,
+    /// The size of the file system.
+    pub total_bytes: i64,
+    /// The used bytes before and after.
+    pub used_bytes: (i64, i64),
+    /// The bytes per second that are written to the broker's replicas, before and after.
+    pub write_rate: (i64, i64),
+}
+
+impl From<v1::CopyEstimate> for CopyEstimate {
+    fn from(wire: v1::CopyEstimate) -> CopyEstimate {
+        let disk = |disk: v1::DiskEstimate| DiskEstimate {
+            broker_id: disk.broker_id,
+            rack: Some(disk.rack).filter(|rack| !rack.is_empty()),
+            total_bytes: disk.total_bytes,
+            used_bytes: (disk.used_bytes_before, disk.used_bytes_after),
+            write_rate: (disk.write_rate_before, disk.write_rate_after),
+        };
+        CopyEstimate {
+            disks: wire.disks.into_iter().map(disk).collect(),
+            bytes: wire.bytes,
+            duration: Duration::from_millis(wire.duration_ms.unsigned_abs()),
+        }
+    }
 }
 
 /// A partition reassignment in progress.

@@ -92,6 +92,13 @@ pub trait LogStore: Send {
     /// # Errors
     /// Storage errors; nothing is changed.
     fn reserve(&self, bytes: u64) -> Result<(), Error>;
+    /// Like [`LogStore::reserve`], for a follower's entries.
+    ///
+    /// # Errors
+    /// Storage errors; nothing is changed.
+    fn reserve_replicated(&self, _kind: EntryKind, bytes: u64) -> Result<(), Error> {
+        self.reserve(bytes)
+    }
     /// Appends a leader's entry.
     ///
     /// # Errors
@@ -134,6 +141,14 @@ pub trait LogStore: Send {
     fn sealed_bytes_from(&self, index: u64) -> u64;
     /// Whether an empty follower gets a snapshot however small the log is. No I/O.
     fn prefers_snapshots(&self) -> bool {
+        false
+    }
+    /// Entries up to this index are damaged and trimmed, so only a snapshot replaces them. No I/O.
+    fn skipped_index(&self) -> u64 {
+        0
+    }
+    /// Whether a follower that lacks this entry gets entries however many it lacks. No I/O.
+    fn prefers_entries(&self, _index: u64) -> bool {
         false
     }
     /// The end of the newest sealed segment, where a snapshot can end. No I/O.
@@ -193,6 +208,18 @@ impl LogStore for Arc<RaftLog> {
 
     fn reserve(&self, bytes: u64) -> Result<(), Error> {
         RaftLog::reserve(self, bytes + ENTRY_OVERHEAD_BYTES)
+    }
+
+    fn reserve_replicated(&self, kind: EntryKind, bytes: u64) -> Result<(), Error> {
+        RaftLog::reserve_replicated(self, kind, bytes + ENTRY_OVERHEAD_BYTES)
+    }
+
+    fn skipped_index(&self) -> u64 {
+        RaftLog::skipped_index(self)
+    }
+
+    fn prefers_entries(&self, index: u64) -> bool {
+        RaftLog::prefers_entries(self, index)
     }
 
     fn append(&self, term: u64, proposal: &Proposal, now_ms: i64) -> Result<Appended, Error> {

@@ -67,11 +67,15 @@ impl<S: LogStore> RaftStorage<S> {
 
     /// Whether a follower that lacks entries from `low` receives segments instead.
     pub(crate) fn needs_segment_transfer(&self, low: u64) -> bool {
-        if low < self.log.first_index() || low == 1 && self.log.prefers_snapshots() {
+        if low < self.log.first_index()
+            || low <= self.log.skipped_index()
+            || low == 1 && self.log.prefers_snapshots()
+        {
             return true;
         }
         let lacked = self.log.sealed_bytes_from(low);
         lacked > SEGMENT_TRANSFER_MIN_BYTES
+            && !self.log.prefers_entries(low)
             && lacked >= self.log.sealed_bytes_from(0) / SEGMENT_TRANSFER_DIVISOR
     }
 

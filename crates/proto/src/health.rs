@@ -105,7 +105,8 @@ pub fn problems(view: &ClusterInfoResponse) -> Vec<Problem> {
         add(1, "broker", &what, "Check that broker's log.");
     }
     let (count, ids) = matching(brokers, |state| {
-        state.writable && state.disk_total_bytes > 0 && state.disk_free_bytes < FULL_BELOW_BYTES
+        let is_exhausted = state.disk_total_bytes > 0 && state.disk_free_bytes < FULL_BELOW_BYTES;
+        state.writable && (state.disk_full || is_exhausted)
     });
     let what = format!("with a full disk, rejecting new records until space is freed: {ids}");
     add(
@@ -162,4 +163,55 @@ pub fn problems(view: &ClusterInfoResponse) -> Vec<Problem> {
         "See `timberline explain ClockOff`.",
     );
     found
+}
+
+/// Whether the loss of any one broker could be repaired.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RepairOutlook {
+    /// `None` if that is unknown.
+    pub has_room: Option<bool>,
+    /// The answer with its reason, for people.
+    pub text: String,
+    /// By broker ID, the size of the replicas that would fit on no other disk.
+    pub missing_bytes: std::collections::BTreeMap<i32, i64>,
+}
+
+/// Answers whether there is room to repair the loss of any broker.
+pub fn repair_outlook(view: &ClusterInfoResponse) -> RepairOutlook {
+    let Some(room) = &view.repair_room else {
+        return RepairOutlook {
+            text: "unknown".to_owned(),
+            ..RepairOutlook::default()
+        };
+    };
+    let missing_bytes = std::collections::BTreeMap::from_iter(room.missing_bytes.clone());
+    let mut reasons = Vec::new();
+    if let Some((id, bytes)) = missing_bytes.iter().max_by_key(|(_, bytes)| **bytes) {
+        reasons.push(format!(
+            "without broker {id}, {} would fit nowhere",
+            show_bytes(bytes.unsigned_abs())
+        ));
+    }
+    if !room.without_spare.is_empty() {
+        let ids = Vec::from_iter(room.without_spare.iter().map(i32::to_string)).join(", ");
+        reasons.push(format!("there is no spare for broker(s) {ids}"));
+    }
+    let text = match reasons.is_empty() {
+        true => "yes".to_owned(),
+        false => format!("no ({})", reasons.join("; ")),
+    };
+    RepairOutlook {
+        has_room: Some(reasons.is_empty()),
+        text,
+        missing_bytes,
+    }
+}
+
+/// A size for messages, rounded up.
+pub fn show_bytes(bytes: u64) -> String {
+    match bytes >> 30 {
+        0..10 => format!("{} MiB", bytes.div_ceil(1 << 20)),
+        _ => format!("{} GiB", bytes.div_ceil(1 << 30)),
+    }
 }

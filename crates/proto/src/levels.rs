@@ -38,3 +38,6 @@ pub const REGISTRY_LEVEL: u32 = 12;
 pub const RETIRED_SCHEMA_IDS_LEVEL: u32 = 13;
 /// The feature level that enables delayed delivery. Only an explicit command raises a cluster to it.
 pub const DELAYS_LEVEL: u32 = 14;
+/// The feature level that permits continuous balancing and changes of a replication factor. Only an
+/// explicit command raises a cluster to it.
+pub const PLACEMENT_LEVEL: u32 = 15;

@@ -79,6 +79,13 @@ pub trait Host {
         true
     }
 
+    /// The other brokers whose disks are full.
+    fn full_brokers(&self) -> Vec<i32> {
+        Vec::new()
+    }
+    /// Reports that another replica was elected while this one led, and had not asked for that.
+    fn deposed(&mut self) {}
+
     /// The waiter's entry was appended.
     fn appended(&mut self, _waiter: &mut Self::Waiter) {}
     /// Sends the response.

@@ -52,6 +52,8 @@ pub enum Rejection {
     TimeUnknown,
     /// The leader of a delay topic has yet to count its waiting records.
     RoomUnknown,
+    /// The disks of these brokers are full, which include the leader or leave no majority.
+    DiskFull(Vec<i32>),
     /// The batch is invalid.
     Record(timberline_record::Error),
     /// The Raft group rejected the proposal.
@@ -94,7 +96,7 @@ impl Rejection {
             Rejection::Released | Rejection::Poisoned(_) | Rejection::Stopping => true,
             Rejection::Loading | Rejection::TimeUnknown | Rejection::RoomUnknown => true,
             Rejection::Transaction(_, TransactionFault::Outside) => false,
-            Rejection::Transaction(..) => true,
+            Rejection::Transaction(..) | Rejection::DiskFull(_) => true,
             Rejection::Sequence(..) | Rejection::Record(_) => false,
             Rejection::OutOfRange { .. }
             | Rejection::OffsetMismatch { .. }

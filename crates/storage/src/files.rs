@@ -11,6 +11,7 @@ pub(crate) mod partial_index;
 pub(crate) mod pool;
 pub(crate) mod read_ahead;
 pub(crate) mod segment;
+pub(crate) mod space;
 pub(crate) mod spare;
 pub(crate) mod trusted;
 pub(crate) mod verified;
@@ -78,6 +79,7 @@ pub(crate) struct Shared {
     pub(crate) options: StoreOptions,
     pub(crate) dirs: Dirs,
     pub(crate) handles: Handles,
+    pub(crate) space: space::Estimate,
     pub(crate) spare: Spare,
     pub(crate) pool: Pool,
     pub(crate) read_ahead: ReadAhead,
@@ -124,6 +126,7 @@ impl Shared {
             dir,
             dirs: Dirs::default(),
             handles: Handles::new(options.open_files_max),
+            space: space::Estimate::default(),
             spare: Spare::new(options.spare_bytes),
             pool: Pool::default(),
             read_ahead: ReadAhead::default(),
@@ -178,8 +181,9 @@ impl Shared {
     }
 
     /// Refills the reserved space if the disk has room.
-    pub(crate) fn refill_spare(&self) {
-        if let Err(error) = self.spare.fill(&*self.disk, &self.dir) {
+    pub(crate) fn refill_spare(&self, logs: usize) {
+        let for_logs = (logs as u64 * spare::BYTES_PER_LOG).min(self.space.get().margin_bytes);
+        if let Err(error) = self.spare.fill(&*self.disk, &self.dir, for_logs) {
             tracing::debug!(%error, "could not reserve spare disk space");
         }
     }

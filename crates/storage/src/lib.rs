@@ -54,6 +54,7 @@ pub use crate::entries::replay::EntryRef;
 pub use crate::error::FrameFault;
 pub use crate::files::age::is_expired;
 pub use crate::files::descriptors::{next_descriptor, raise_limit};
+pub use crate::files::space::DiskSpace;
 pub use crate::files::{Listener, SyncKind};
 pub use crate::format::decision::{
     Cleaned, CompactionReport, CompactionState, Decision, Goal, PassResult,
@@ -74,6 +75,7 @@ pub use crate::format::producers::{
 };
 pub use crate::format::tier::{EvictedSummary, ObjectId, TierPointer, TierState, TierUpdate};
 pub use crate::raft::boundary::{Boundary, SNAPSHOTS_MAX};
+pub use crate::raft::space::Obsolete;
 pub use crate::raft::unsynced::WriteBack;
 pub use crate::raft::{Appended, Durability, PendingSeal, ROLL_MS_MIN, RaftLog};
 pub use crate::records::aborted::{AbortedOutcome, AbortedTransaction, ColdLookup};

@@ -154,6 +154,8 @@ pub struct LogConfig {
     pub producer_expiry_ms: u64,
     /// Whether this log's entries can free disk space, and may therefore use the reserved space.
     pub makes_space: bool,
+    /// Whether this is a coordinator's log, which is still written when clients' records are not.
+    pub is_state_log: bool,
     /// Whether deleted segments, still containing their records, may be pooled for reuse within the
     /// topic.
     pub reuses_files: bool,
@@ -171,6 +173,7 @@ impl Default for LogConfig {
             retention_ms: Some(7 * 24 * 3_600_000),
             producer_expiry_ms: 24 * 3_600_000,
             makes_space: false,
+            is_state_log: false,
             reuses_files: true,
         }
     }

@@ -32,11 +32,13 @@ mod reopen;
 mod retention;
 pub(crate) mod scheduler;
 pub(crate) mod seal;
+pub(crate) mod space;
 mod summary;
 mod tail;
 #[cfg(test)]
 mod tests;
 mod tier;
+mod trimmed_damage;
 mod truncate;
 pub(crate) mod unsynced;
 
@@ -92,6 +94,8 @@ pub struct RaftLog {
     /// Whether a snapshot is being received.
     pub(crate) staging: AtomicBool,
     prefers_snapshots: AtomicBool,
+    pub(crate) space: space::LogSpace,
+    trimmed_damage: trimmed_damage::TrimmedDamage,
 }
 
 /// State shared by the writer, the flusher and checkpoints. The lock is held for at most one
@@ -229,6 +233,8 @@ impl RaftLog {
             compaction: Mutex::new(compacted::Compaction::recovered(parts.compaction)),
             tier: Mutex::default(),
             staging: AtomicBool::new(false),
+            trimmed_damage: Default::default(),
+            space: space::LogSpace::default(),
             prefers_snapshots: AtomicBool::new(false),
             state: SummarizedState::new(LogState {
                 hard: parts.hard,

@@ -21,6 +21,7 @@ use crate::disk::{DirLock, Disk, OpenMode};
 use crate::error::{Error, Result};
 use crate::files::ACCEPT_READ_ERRORS;
 use crate::files::Shared;
+use crate::files::space::{DiskSpace, Margin};
 use crate::files::spare::{Allowance, is_full};
 use crate::ids::{ReplicaId, ReplicaSpec};
 use crate::options::{LogConfig, StoreOptions};
@@ -172,7 +173,7 @@ impl Store {
                         let removed = disk.remove_file(&signal).and_then(|()| disk.sync_dir(dir));
                         removed.map_err(Error::io(format!("removing {}", signal.display())))?;
                     }
-                    shared.refill_spare();
+                    shared.refill_spare(0);
                     return Ok(opened);
                 }
             }
@@ -181,13 +182,28 @@ impl Store {
 
     /// Refills the reserved space if the disk has room. Blocking.
     pub fn refill_spare(&self) {
-        self.shared().refill_spare();
+        self.shared().refill_spare(self.logs().len());
     }
 
     /// Queries the file system for whether the disk is full or nearly full.
     pub fn is_full(&self) -> bool {
         let free = self.shared().least_free();
-        free.is_some_and(|(free, _)| free < FULL_BELOW)
+        free.is_some_and(|(free, _)| free < FULL_BELOW) || !self.shared().has_room(0, Margin::Whole)
+    }
+
+    /// Updates [`Store::space`]. The margin applies from the first call. Blocking.
+    pub fn measure_space(&self) {
+        self.shared().measure_space();
+        let sizes = self
+            .logs()
+            .into_iter()
+            .map(|log| log.segments().size_bytes());
+        self.shared().space.limit_segments(sizes.collect());
+    }
+
+    /// The estimated free space. Performs no I/O.
+    pub fn space(&self) -> DiskSpace {
+        self.shared().space.get()
     }
 
     pub(crate) fn shared(&self) -> &Arc<Shared> {

@@ -607,10 +607,12 @@ impl History {
             view: View {
                 live: &live,
                 gone: &BTreeSet::new(),
+                usage: &Default::default(),
             },
             leaders: &led_by,
             in_sync: &in_sync,
             voters: &voters,
+            may_balance: false,
         };
         let now_ms = self.time().ms;
         let table = self.decided.table().clone();

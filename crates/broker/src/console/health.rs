@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use timberline_node::Overview;
-use timberline_proto::health::problems;
+use timberline_proto::health::{problems, repair_outlook};
 use timberline_proto::v1::{self, TaskState};
 
 use super::history::History;
@@ -13,6 +13,7 @@ pub(super) struct Report {
     warnings: Vec<Warning>,
     /// The connected brokers without a recent report.
     unknown: Vec<i32>,
+    room_to_repair: String,
 }
 
 #[derive(Serialize)]
@@ -56,6 +57,7 @@ pub(super) fn report(cluster: &Overview, history: &parking_lot::Mutex<History>) 
             .collect(),
         warnings: warnings.collect(),
         unknown,
+        room_to_repair: repair_outlook(&view).text,
     }
 }
 

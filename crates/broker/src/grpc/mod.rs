@@ -262,6 +262,8 @@ service! {
     decommission_broker(DecommissionBrokerRequest) -> DecommissionBrokerResponse;
     remove_broker(RemoveBrokerRequest) -> RemoveBrokerResponse;
     can_stop(CanStopRequest) -> CanStopResponse;
+    set_continuous_balancing(SetContinuousBalancingRequest) -> SetContinuousBalancingResponse;
+    set_replication_factor(SetReplicationFactorRequest) -> SetReplicationFactorResponse;
     set_feature_level(SetFeatureLevelRequest) -> SetFeatureLevelResponse;
     get_operation(GetOperationRequest) -> GetOperationResponse;
     list_operations(ListOperationsRequest) -> ListOperationsResponse;

@@ -178,7 +178,7 @@ async fn collect_cluster(
             let status = &health.status;
             archive.add_json("cluster/info.json", &cluster::info_value(status))?;
             archive.add_json("cluster/health.json", &cluster::health::value(&health))?;
-            archive.add_json("cluster/racks.json", &cluster::racks_value(status))?;
+            archive.add_json("cluster/racks.json", &cluster::racks_value(&health))?;
         }
         Err(error) => archive.note("cluster/info.json", error),
     }

@@ -252,6 +252,20 @@ impl AdminService for Admin {
         }))
     }
 
+    async fn set_continuous_balancing(
+        &self,
+        _: Request<v1::SetContinuousBalancingRequest>,
+    ) -> Result<Response<v1::SetContinuousBalancingResponse>, Status> {
+        Err(unscripted())
+    }
+
+    async fn set_replication_factor(
+        &self,
+        _: Request<v1::SetReplicationFactorRequest>,
+    ) -> Result<Response<v1::SetReplicationFactorResponse>, Status> {
+        Err(unscripted())
+    }
+
     async fn set_feature_level(
         &self,
         _: Request<v1::SetFeatureLevelRequest>,

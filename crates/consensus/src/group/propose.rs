@@ -26,8 +26,11 @@ impl<S: LogStore> Group<S> {
         self.wake();
         self.write_deferred(now_ms)?;
         let log = self.log();
-        // Entries that trim or evict segments may use reserved disk space, because they free space.
-        if !matches!(proposal, Proposal::LogStart(_) | Proposal::Tier(_)) {
+        // Entries that trim, evict or compact may use reserved disk space, because they free space.
+        if !matches!(
+            proposal,
+            Proposal::LogStart(_) | Proposal::Tier(_) | Proposal::Decision(_)
+        ) {
             log.reserve(proposal.len() as u64)?;
         }
         let appended = log.append(self.term(), proposal, now_ms)?;

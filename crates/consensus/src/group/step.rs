@@ -8,7 +8,7 @@ use super::Group;
 use crate::bugs::Bug;
 use crate::log_store::LogStore;
 use crate::membership::ConfigEntry;
-use crate::message::{Append, AppendReply, Body, Candidacy, Envelope, NodeId, VoteReply};
+use crate::message::{Append, AppendReply, Body, Candidacy, Envelope, Frame, NodeId, VoteReply};
 
 /// The context value with which raft-rs marks a vote request caused by a leadership transfer.
 const TRANSFER: &[u8] = b"CampaignTransfer";
@@ -261,7 +261,7 @@ impl<S: LogStore> Group<S> {
             prev_index,
             prev_term,
             commit,
-            frames,
+            mut frames,
         } = append;
         if prev_index > NUMBER_MAX || prev_term > message.term || frames.len() > FRAMES_MAX {
             return Err(Dropped::Malformed("append"));
@@ -273,8 +273,6 @@ impl<S: LogStore> Group<S> {
         }
         let (mut index, mut term) = (prev_index, prev_term);
         let mut entries = Vec::with_capacity(frames.len());
-        let mut new_bytes = 0;
-        let last = self.raw.raft.raft_log.last_index();
         for frame in &frames {
             let header = &frame.header;
             let follows = header.index == index + 1
@@ -285,9 +283,6 @@ impl<S: LogStore> Group<S> {
                 return Err(Dropped::Malformed("frames are not consecutive"));
             }
             (index, term) = (header.index, header.term);
-            if index > last {
-                new_bytes += frame.payload.len() as u64;
-            }
             let mut entry = Entry::default();
             (entry.index, entry.term) = (index, term);
             if header.kind == EntryKind::Config {
@@ -297,11 +292,11 @@ impl<S: LogStore> Group<S> {
             }
             entries.push(entry);
         }
-        // Reserve disk space first, including for unwritten entries, because raft-rs cannot undo
-        // accepting an entry.
-        let waiting: usize = self.incoming.values().map(|f| f.payload.len()).sum();
-        if new_bytes > 0 && self.log().reserve(new_bytes + waiting as u64).is_err() {
-            return Err(Dropped::NoSpace);
+        // raft-rs rejects frames that do not continue the log, and needs no space for that.
+        if self.raw.raft.raft_log.match_term(prev_index, prev_term) {
+            let fitting = self.reserve_frames(&frames)?;
+            frames.truncate(fitting);
+            entries.truncate(fitting);
         }
         message.set_msg_type(MessageType::MsgAppend);
         message.index = prev_index;
@@ -313,6 +308,33 @@ impl<S: LogStore> Group<S> {
             self.incoming.insert(key, frame);
         }
         Ok(())
+    }
+
+    /// Reserves disk space, including for unwritten entries, because raft-rs cannot undo accepting
+    /// an entry. Returns how many of the frames fit.
+    fn reserve_frames(&self, frames: &[Frame]) -> Result<usize, Dropped> {
+        let log = &self.raw.raft.raft_log;
+        let is_stored = |frame: &&Frame| {
+            frame.header.index <= log.committed
+                || log.match_term(frame.header.index, frame.header.term)
+        };
+        let stored = frames.iter().take_while(is_stored).count();
+        let Some(first) = frames.get(stored) else {
+            return Ok(stored);
+        };
+        let bytes = |frame: &Frame| frame.payload.len() as u64;
+        let (index, kind) = (first.header.index, first.header.kind);
+        let unwritten = self.incoming.range(..(index, 0)).map(|(_, frame)| frame);
+        let waiting: u64 = unwritten.map(bytes).sum();
+        let fits = |kind, new: u64| self.log().reserve_replicated(kind, waiting + new).is_ok();
+        if fits(EntryKind::Data, frames[stored..].iter().map(bytes).sum()) {
+            return Ok(frames.len());
+        }
+        // An entry without records may use the reserved space.
+        if waiting == 0 && fits(kind, bytes(first)) {
+            return Ok(stored + 1);
+        }
+        Err(Dropped::NoSpace)
     }
 
     /// Uses the commit index of a vote rejection, which is valid in any term. raft-rs drops

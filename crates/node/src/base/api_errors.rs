@@ -148,6 +148,13 @@ pub(crate) fn start_unknown() -> ApiError {
     ApiError::new(Reason::NoLeader, message).with_retry_after(RETRY_AFTER_TRANSFER)
 }
 
+/// The error for a batch that the disks of these brokers have no room for.
+pub(crate) fn disks_full(brokers: &[i32]) -> ApiError {
+    let ids = Vec::from_iter(brokers.iter().map(i32::to_string)).join(", ");
+    let message = format!("the disk is full on broker(s) {ids}");
+    ApiError::new(Reason::StorageFull, message).with_retry_after(RETRY_AFTER_FULL)
+}
+
 /// `NO_LEADER` for a partition that is being restored, which all clients retry.
 pub(crate) fn loading() -> ApiError {
     let message = "the partition is being restored; see `timberline backup status`";

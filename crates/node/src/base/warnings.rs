@@ -32,6 +32,14 @@ pub enum WarningSubject {
     DataDir,
     /// Segments that cannot be created or extended.
     FailedWrites,
+    /// Replicas that cannot be placed or copied.
+    Placement,
+    /// Followers that have no room to catch up.
+    NoRoom,
+    /// Drained brokers that have been down for long.
+    DrainedOffline,
+    /// Leadership that is lost again and again.
+    Stalls,
     /// A topic that allows larger batches than this broker accepts.
     BatchSize,
     /// Topics that should be compacted, but are not.

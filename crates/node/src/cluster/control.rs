@@ -14,7 +14,7 @@ use timberline_state::metadata::control::{self as rounds, Action, SoftState};
 use timberline_state::metadata::leaders::LeaderMove;
 use timberline_state::metadata::leadership::leaders;
 use timberline_state::metadata::moves;
-use timberline_state::metadata::table::{DEFAULTS, Table};
+use timberline_state::metadata::table::{BrokerState, DEFAULTS, Table};
 use timberline_storage::ReplicaId;
 use tokio::task::JoinSet;
 use uuid::Uuid;
@@ -29,6 +29,7 @@ use super::{controller, members};
 use crate::base::addresses::Addresses;
 use crate::base::config::BrokerConfig;
 use crate::base::tasks::Task;
+use crate::base::warnings::WarningSubject;
 use crate::cluster::controller::Controller;
 use crate::replication::partition::{METADATA, METADATA_REPLICA};
 use crate::replication::replicas::LocalReplicas;
@@ -41,6 +42,9 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 const RECONCILE_DELAY: Duration = Duration::from_millis(100);
 /// Interval between leadership transfers to preferred leaders.
 const LEADER_BALANCE_INTERVAL: Duration = Duration::from_secs(3);
+/// How long continuous balancing waits after maintenance or a failure, and after an empty plan. A
+/// shorter `cluster.replacement_after` shortens it.
+const BALANCE_DELAY: Duration = Duration::from_secs(300);
 /// A replica on disk that is missing from the metadata for this long is logged once.
 const UNKNOWN_REPLICA_GRACE: Duration = Duration::from_secs(10);
 /// Timeout for a leadership transfer.
@@ -67,6 +71,7 @@ impl Reconciler {
             addresses: addresses.clone(),
             missing_since: BTreeMap::new(),
             leaders_at: None,
+            balance_delayed_at: Instant::now(),
             unknown: BTreeMap::new(),
             reach: ReachabilityCheck::default(),
             links: Links::default(),
@@ -111,6 +116,7 @@ pub(crate) struct Reconciler {
     /// When each missing broker was first seen unusable. Tracked only on the controller.
     missing_since: BTreeMap<i32, Instant>,
     leaders_at: Option<Instant>,
+    balance_delayed_at: Instant,
     membership: Membership,
     /// Replicas on disk but not in the metadata: when each was first seen, and whether it was
     /// logged.
@@ -154,6 +160,8 @@ impl Reconciler {
         if !self.controller.metadata.is_controller() {
             self.missing_since.clear();
             self.leaders_at = None;
+            self.balance_delayed_at = Instant::now();
+            self.warn_of_drained(&BTreeSet::new());
             return;
         }
         if self.controller.metadata.table().cluster().is_none() {
@@ -166,9 +174,27 @@ impl Reconciler {
         }
         let live = self.controller.topology.usable_brokers();
         let lost = self.lost_brokers(&live);
+        self.warn_of_drained(&lost);
         if let Some(voters) = members::reconcile(&self.replicas, &lost).await {
             self.control(&voters).await;
         }
+    }
+
+    fn warn_of_drained(&self, lost: &BTreeSet<i32>) {
+        let brokers = self.controller.topology.brokers();
+        let is_drained = |id: &&i32| {
+            brokers
+                .get(id)
+                .is_some_and(|at| at.state == BrokerState::Draining)
+        };
+        let ids = Vec::from_iter(lost.iter().filter(is_drained).map(i32::to_string)).join(", ");
+        let text = (!ids.is_empty()).then(|| format!(
+            "the replicas of drained broker(s) {ids} are offline, and are not rebuilt elsewhere; to rebuild them, run `timberline broker undrain` or `timberline broker decommission`"
+        ));
+        self.controller
+            .lifecycle
+            .warnings
+            .set(WarningSubject::DrainedOffline, text);
     }
 
     fn log_unknown_replicas(&mut self) {
@@ -197,20 +223,36 @@ impl Reconciler {
         let (actions, mut transfers) = {
             let table = self.controller.metadata.table();
             let leaders = leaders(&table, &*self.controller.topology);
+            let topology = &self.controller.topology;
+            let (usage, survey) = (topology.usage(), topology.space.survey.load_full());
+            if rounds::is_in_maintenance(&table, &live) || !survey.unstable.is_empty() {
+                self.balance_delayed_at = Instant::now();
+            }
+            let delay = BALANCE_DELAY.min(self.config.cluster.replacement_after.duration());
             // A damaged replica must not lead, whatever it has acknowledged.
             let in_sync = |topic: Uuid, number: i32| {
                 let mut brokers = self.controller.topology.in_sync(topic, number);
                 brokers.retain(|broker| !self.replicas.damage.is_reported(topic, number, *broker));
+                // A stalling or full broker takes over only from one that is being drained.
+                let leader = leaders
+                    .get(&(topic, number))
+                    .and_then(|id| table.brokers().get(id));
+                if leader.is_some_and(|leader| leader.is_active()) {
+                    brokers
+                        .retain(|id| !survey.unstable.contains(id) && !topology.is_disk_full(*id));
+                }
                 brokers
             };
             let soft = SoftState {
                 view: moves::View {
                     live: &live,
                     gone: &lost,
+                    usage: &usage,
                 },
                 leaders: &leaders,
                 in_sync: &in_sync,
                 voters,
+                may_balance: self.balance_delayed_at.elapsed() >= delay,
             };
             let due = self
                 .leaders_at
@@ -223,7 +265,15 @@ impl Reconciler {
             if is_free && due {
                 self.leaders_at = Some(Instant::now());
             }
-            (rounds::actions(&table, &soft, now_ms), transfers)
+            let actions = rounds::actions(&table, &soft, now_ms);
+            let has_planned = soft.may_balance && table.balances_continuously();
+            if has_planned
+                && actions.is_empty()
+                && table.partitions().all(|(.., at)| at.reassign.is_none())
+            {
+                self.balance_delayed_at = Instant::now();
+            }
+            (actions, transfers)
         };
         for action in actions {
             self.execute_action(&action, now_ms).await;

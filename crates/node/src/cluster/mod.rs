@@ -9,6 +9,7 @@
 //! - `leader_transfer`: leadership transfer. `reassign`: replica reassignment.
 //!   `repair`: repairing damaged replicas. `survivor`: recovering a
 //!   partition that lost its majority. `cleanup`: removing obsolete metadata.
+//! - `space`: free disk space.
 //! - `compaction`: agreeing on compaction. `simulated`: entry points for the simulator.
 
 pub(crate) mod bootstrap;
@@ -31,4 +32,5 @@ pub(crate) mod rollback;
 mod seeds;
 #[cfg(feature = "simulation")]
 pub mod simulated;
+pub(crate) mod space;
 pub(crate) mod survivor;

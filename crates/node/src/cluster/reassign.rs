@@ -113,6 +113,11 @@ pub(super) async fn reassign_led(
         if !hosted.leader_state().committed_in_term {
             continue;
         }
+        if !hosted.log.segments().quarantined().is_empty() {
+            // The next pass tries again after an error, and no pass waits for the disk.
+            let log = Arc::clone(&hosted.log);
+            tokio::task::spawn_blocking(move || log.skip_trimmed_damage());
+        }
         let Some(view) = view(&replicas.shards, hosted.replica).await else {
             continue;
         };

@@ -18,8 +18,8 @@ use crate::base::metrics::catalog::{
     PEER_BATCHES, PEER_BYTES_DROPPED, PEER_CONNECTIONS, PEER_DROPPED, PEER_MALFORMED,
     PEER_RECEIVED, PEER_SENT, PEER_UPDATES_DROPPED, POOL_SIZE, PRODUCERS_DROPPED,
     PRODUCERS_EVICTED, QUEUE_BYTES, QUEUE_ITEMS, RACK_LOSS_SURVIVABLE, RACK_VIOLATIONS,
-    REPLICATION_LAG, SEGMENTS, SEGMENTS_REUSED, TOPICS, TRANSACTION_AGE, TRANSACTIONS_OPEN,
-    WRITABLE,
+    REPAIR_SPACE_MISSING, REPLICATION_LAG, SEGMENTS, SEGMENTS_REUSED, TOPICS, TRANSACTION_AGE,
+    TRANSACTIONS_OPEN, WRITABLE,
 };
 use crate::base::metrics::text::Text;
 use crate::groups::lag::GroupMetrics;
@@ -182,6 +182,12 @@ fn partitions(metadata: &Frontend, topology: &Topology, text: &mut Text) {
         };
         let fragile = rack_loss_survivable(&table, in_sync);
         text.unlabeled(&RACK_LOSS_SURVIVABLE, fragile.is_empty());
+        if let Some(room) = topology.space.summary().repair_room {
+            text.unlabeled(
+                &REPAIR_SPACE_MISSING,
+                room.missing_bytes.into_values().max().unwrap_or(0),
+            );
+        }
     }
 }
 

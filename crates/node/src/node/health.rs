@@ -29,6 +29,7 @@ impl Node {
             }),
             disk_free_bytes: stats.disk_free_bytes.unwrap_or(0) as i64,
             disk_total_bytes: stats.disk_total_bytes.unwrap_or(0) as i64,
+            disk_full: self.topology.is_disk_full(self.config.broker.id),
             log_size_bytes: stats.log_bytes as i64,
             uptime_ms: self.started.elapsed().as_millis() as i64,
             writable: self.replicas.store.poisoned().is_none(),

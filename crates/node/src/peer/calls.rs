@@ -72,6 +72,10 @@ peer_calls! {
     BATCHES Batches "internal.RepairBatches": pb::RepairBatchesRequest => pb::RepairBatchesResponse;
     /// Fetches the compaction progress of replicas.
     REPORTS Reports "internal.CompactionReports": pb::CompactionReportsRequest => pb::CompactionReportsResponse;
+    /// Fetches the use of the receiver's disk.
+    DISK_REPORT DiskReport "internal.DiskReport": pb::SpaceSummary => pb::DiskReport;
+    /// Asks a leader which records its followers may delete.
+    OBSOLETE Obsolete "internal.Obsolete": pb::ObsoleteRequest => pb::ObsoleteResponse;
     /// Adds participants to a transaction and returns its number.
     JOIN_TRANSACTION JoinTransaction "internal.RegisterTransaction": pb::RegisterTransactionRequest => pb::RegisterTransactionResponse;
     /// Finds the transactional ID whose transaction includes a partition.

@@ -191,6 +191,7 @@ pub(super) fn to_wire(
         synced_cycle: shard_heartbeats.synced_group_commit,
         connected,
         disk_failed: false,
+        disk_full: false,
     }
 }
 
@@ -376,7 +377,14 @@ pub(super) struct Received {
     /// The sender's connected brokers. Empty if not reported.
     pub(super) connected: Vec<i32>,
     /// Reported with `connected`.
-    pub(super) disk_failed: bool,
+    pub(super) disk: DiskState,
+}
+
+/// What a broker tells its peers about its disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DiskState {
+    pub(crate) has_failed: bool,
+    pub(crate) is_full: bool,
 }
 
 /// Decodes a hello and verifies its checksum, if present.
@@ -422,7 +430,10 @@ pub(super) fn read_batch(bytes: Bytes, checksum: Option<u32>) -> Result<Received
         shard_heartbeats,
         leaderships: batch.leaderships,
         connected: batch.connected,
-        disk_failed: batch.disk_failed,
+        disk: DiskState {
+            has_failed: batch.disk_failed,
+            is_full: batch.disk_full,
+        },
     })
 }
 

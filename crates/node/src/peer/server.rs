@@ -271,11 +271,9 @@ impl Receiver {
         }
         if !batch.connected.is_empty() {
             let brokers = batch.connected.into_iter().collect();
-            self.service.handler.connections_reported(
-                self.hello.broker_id,
-                brokers,
-                batch.disk_failed,
-            );
+            self.service
+                .handler
+                .connections_reported(self.hello.broker_id, brokers, batch.disk);
         }
         if !batch.leaderships.is_empty() {
             self.service

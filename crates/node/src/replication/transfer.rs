@@ -16,7 +16,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_state::metadata::table::id_bytes;
 use timberline_storage::{
-    CompactionState, EntryPosition, Install, Missing, RaftLog, ReplicaId, SegmentKind,
+    CompactionState, EntryPosition, Install, Missing, Obsolete, RaftLog, ReplicaId, SegmentKind,
     SegmentManifest, Snapshot, SnapshotManifest, TierState,
 };
 use uuid::Uuid;
@@ -47,6 +47,9 @@ const CATCH_UP_SNAPSHOTS_MAX: usize = 8;
 /// Timeout and poll interval for sealing the active segment.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(2);
 const SEAL_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How often a follower checks whether a checkpoint has freed enough space, and the interval.
+const ROOM_CHECKS: usize = 10;
+const ROOM_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of concurrent outgoing snapshots. Further requests are rejected, and the
 /// followers retry.
 const OUTGOING_SNAPSHOTS_MAX: usize = 16;
@@ -127,6 +130,7 @@ impl Pull {
         let storage = |error: timberline_storage::Error| api_errors::from_storage(&error);
         self.mark.index = manifest.last().index;
         let install = Install::begin(&self.log, manifest).map_err(storage)?;
+        self.make_room(&segments, &install).await?;
         let mut install = self.fetch(&segments, install).await?;
         // While enough data was written during the transfer, fetch that data as segments too.
         // Replicating it as entries costs the leader far more.
@@ -159,6 +163,44 @@ impl Pull {
         // Ignore errors: the leader detects the end of the transfer anyway.
         let _ = ended.await;
         Ok(install)
+    }
+
+    /// Deletes the expired records of the old log, and waits until the snapshot fits.
+    async fn make_room(
+        &self,
+        segments: &SegmentConnection,
+        install: &Install,
+    ) -> Result<(), ApiError> {
+        let (manifest, wanted) = (install.manifest(), install.total_bytes());
+        let obsolete = Obsolete {
+            log_start: manifest.log_start,
+            tier: manifest.tier,
+            ..Obsolete::default()
+        };
+        for _ in 0..ROOM_CHECKS {
+            let log = Arc::clone(&self.log);
+            let fits = tokio::task::spawn_blocking(move || {
+                let fits = log.has_room_for_snapshot(wanted);
+                if !fits || log.segments().log_start() < obsolete.log_start {
+                    log.delete_obsolete(&obsolete);
+                }
+                fits
+            });
+            if fits.await.map_err(|_| api_errors::task_ended())? {
+                return Ok(());
+            }
+            tokio::time::sleep(ROOM_CHECK_INTERVAL).await;
+        }
+        let ended = pb::SnapshotRequest {
+            ended: Some(true),
+            lacks_space: true,
+            ..self.request()
+        };
+        self.log.reject_snapshot();
+        segments.request(ended).await?;
+        Err(api_errors::from_storage(
+            &timberline_storage::Error::StorageFull { wanted },
+        ))
     }
 
     /// Stages all missing data. Requests are pipelined so that latency does not limit throughput.
@@ -267,6 +309,9 @@ impl OutgoingSnapshots {
     ) -> Result<pb::SnapshotResponse, ApiError> {
         let key = (request.group, request.to);
         if request.ended.is_some() {
+            if request.lacks_space {
+                log.prefer_entries();
+            }
             self.in_progress.lock().remove(&key);
             return Ok(pb::SnapshotResponse::default());
         }

@@ -33,7 +33,10 @@ pub(super) async fn open_store(
     let opened = loop {
         let (disk, dir) = (Arc::clone(&disk), config.storage.data_dir.clone());
         let attempt = options.clone();
-        let opened = tokio::task::spawn_blocking(move || Store::open(disk, &dir, attempt)).await;
+        let opened = tokio::task::spawn_blocking(move || {
+            Store::open(disk, &dir, attempt).inspect(|opened| opened.store.measure_space())
+        })
+        .await;
         match opened.map_err(|error| Error::Start(error.to_string()))? {
             Err(
                 error

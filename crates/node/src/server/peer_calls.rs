@@ -24,12 +24,14 @@ use crate::cluster::identity::{DirectoryHistory, Identity};
 use crate::cluster::level::is_unsafe_for_first_release;
 use crate::cluster::reassign::finish_reassign;
 use crate::cluster::rollback::OLDER_COPY;
-use crate::cluster::{cleanup, membership, repair, survivor};
+use crate::cluster::{cleanup, membership, repair, space, survivor};
 use crate::groups::GROUPS_TOPIC;
 use crate::node::Node;
 use crate::node::canary;
 use crate::peer::calls::{Inbound, Text};
-use crate::peer::{Hello, NO_CLUSTER_YET, PeerHandler, PeerInfo, Peers, ShardHeartbeats};
+use crate::peer::{
+    DiskState, Hello, NO_CLUSTER_YET, PeerHandler, PeerInfo, Peers, ShardHeartbeats,
+};
 use crate::queues::{QUEUES_TOPIC, leader};
 use crate::registry;
 use crate::replication::leadership::Topology;
@@ -226,6 +228,12 @@ impl PeerCalls {
             Inbound::Reports(request, encode) => {
                 Ok(encode(reports::respond(&node.replicas.store, &request)))
             }
+            Inbound::DiskReport(summary, encode) => {
+                Ok(encode(space::survey::respond(&node.replicas, summary)))
+            }
+            Inbound::Obsolete(request, encode) => {
+                Ok(encode(space::reclaim::respond(&node.topology, &request)))
+            }
             Inbound::JoinTransaction(request, encode) => {
                 let number = node.transactions.register_locally(request).await?;
                 Ok(encode(pb::RegisterTransactionResponse { number }))
@@ -371,9 +379,10 @@ impl PeerHandler for PeerCalls {
         self.topology.receive_claims(from, leaderships);
     }
 
-    fn connections_reported(&self, from: i32, brokers: BTreeSet<i32>, disk_failed: bool) {
+    fn connections_reported(&self, from: i32, brokers: BTreeSet<i32>, disk: DiskState) {
         self.topology.record_connected(from, brokers);
-        self.topology.set_disk_failed(from, disk_failed);
+        self.topology.set_disk_failed(from, disk.has_failed);
+        self.topology.set_disk_full(from, disk.is_full);
     }
 
     fn connected(&self, broker: i32) {

@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 use super::maintenance;
 use crate::base::config::BrokerConfig;
 use crate::cluster::identity::Identity;
-use crate::cluster::{bootstrap, clocks, control, repair};
+use crate::cluster::{bootstrap, clocks, control, repair, space};
 use crate::node::Node;
 use crate::replication::live;
 use crate::replication::shard::TICK;
@@ -40,6 +40,9 @@ pub(super) fn start(node: &Arc<Node>, identity: &Arc<Identity>) -> Vec<JoinHandl
                 &node.addresses,
             );
             state.run(task)
+        }),
+        lifecycle.spawn("disk-space", |task| {
+            space::run(replicas.clone(), lifecycle.clone(), task)
         }),
         lifecycle.spawn("repair", |task| {
             repair::run(controller.clone(), replicas.clone(), task)

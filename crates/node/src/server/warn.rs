@@ -22,6 +22,13 @@ use crate::replication::tier::has_evicted;
 pub(super) fn update(replicas: &LocalReplicas, config: &BrokerConfig, lifecycle: &Lifecycle) {
     let warnings = &lifecycle.warnings;
     warnings.set(WarningSubject::FailedWrites, failed_writes(&replicas.store));
+    let stalls = replicas
+        .topology
+        .stability
+        .lock()
+        .warning(std::time::Instant::now());
+    warnings.update(WarningSubject::NoRoom, without_room(replicas));
+    warnings.set(WarningSubject::Stalls, stalls);
     warnings.set(WarningSubject::Compaction, uncompacted(replicas));
     warnings.set(
         WarningSubject::AccessOff,
@@ -46,6 +53,19 @@ fn unused_restrictions(config: &BrokerConfig, metadata: &Frontend) -> Option<Str
     };
     Some(format!(
         "{what} no effect, because access.mode is off; set it to log and then to enforce, or remove the restriction"
+    ))
+}
+
+/// A full disk is reported as a problem instead.
+fn without_room(replicas: &LocalReplicas) -> Option<String> {
+    let (topology, mut logs) = (&replicas.topology, replicas.store.logs());
+    logs.retain(|log| log.lacks_room() && !topology.is_disk_full(topology.me()));
+    let first = logs.first()?.spec();
+    Some(format!(
+        "{} replica(s), such as {}/{}, cannot catch up, because the leader's copy does not fit beside the old one; free some space, or use `timberline partition move`",
+        logs.len(),
+        topology.topic_name(first.topic),
+        first.partition
     ))
 }
 

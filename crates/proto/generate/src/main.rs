@@ -34,6 +34,7 @@ const FILES: &[&str] = &[
     "timberline/internal/v1/peer.proto",
     "timberline/internal/v1/queues.proto",
     "timberline/internal/v1/registry.proto",
+    "timberline/internal/v1/space.proto",
     "timberline/internal/v1/store.proto",
     "timberline/internal/v1/transactions.proto",
 ];

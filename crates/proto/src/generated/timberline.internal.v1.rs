@@ -859,7 +859,7 @@ pub struct MetadataCommand {
     pub request_id: ::prost::alloc::string::String,
     #[prost(
         oneof = "metadata_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34"
     )]
     pub command: ::core::option::Option<metadata_command::Command>,
 }
@@ -941,6 +941,9 @@ pub mod metadata_command {
         /// Requires feature level 10.
         #[prost(message, tag = "33")]
         UpdatePoints(super::UpdatePoints),
+        /// Requires feature level 15.
+        #[prost(bool, tag = "34")]
+        SetContinuousBalancing(bool),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1328,6 +1331,9 @@ pub struct AlterTopicConfig {
     /// the IDs up to this one.
     #[prost(int32, tag = "4")]
     pub retired_schema_id: i32,
+    /// From feature level 15: the new replication factor, or 0 to keep it.
+    #[prost(int32, tag = "5")]
+    pub replication_factor: i32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReserveProducerIds {
@@ -1421,6 +1427,8 @@ pub struct MetadataImage {
     /// The highest `AlterTopicConfig.retired_schema_id`.
     #[prost(int32, tag = "24")]
     pub retired_schema_id: i32,
+    #[prost(bool, tag = "25")]
+    pub continuous_balancing: bool,
 }
 /// A partial MetadataCommand, sufficient to recognize a snapshot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1732,6 +1740,9 @@ pub struct PeerBatch {
     /// With `connected`: the sender's disk hangs or accepts no writes.
     #[prost(bool, tag = "8")]
     pub disk_failed: bool,
+    /// With `connected`: the sender's disk has no room for new records.
+    #[prost(bool, tag = "9")]
+    pub disk_full: bool,
 }
 /// A partition's leader. The report with the highest term wins.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2035,6 +2046,9 @@ pub struct SnapshotRequest {
     /// The follower has lost its log and requests the newest snapshot without an offer. `index` is 0.
     #[prost(bool, optional, tag = "10")]
     pub newest: ::core::option::Option<bool>,
+    /// With `ended`: the snapshot does not fit on the follower's disk.
+    #[prost(bool, tag = "11")]
+    pub lacks_space: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotResponse {
@@ -3645,6 +3659,90 @@ pub struct ReadSchemasResponse {
     pub compacted_below: i64,
     #[prost(uint64, tag = "6")]
     pub term: u64,
+}
+/// The controller's conclusions from the last reports. It sends them when it asks for the next.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SpaceSummary {
+    /// Absent until every live broker has reported.
+    #[prost(message, optional, tag = "1")]
+    pub repair_room: ::core::option::Option<super::super::v1::RepairRoom>,
+    /// The moves that a running balancing operation has yet to begin.
+    #[prost(uint64, optional, tag = "2")]
+    pub balance_remaining: ::core::option::Option<u64>,
+    /// Why running operations cannot progress, by operation ID.
+    #[prost(map = "string, string", tag = "3")]
+    pub obstacles: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DiskReport {
+    #[prost(uint64, tag = "1")]
+    pub total_bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub free_bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub margin_bytes: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub replicas: ::prost::alloc::vec::Vec<ReplicaSize>,
+    /// The broker keeps losing its leadership, and should not get it back yet.
+    #[prost(bool, tag = "5")]
+    pub is_unstable: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicaSize {
+    #[prost(uint64, tag = "1")]
+    pub replica_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub staged_bytes: u64,
+    /// Bytes appended as the leader since the broker started.
+    #[prost(uint64, tag = "4")]
+    pub appended_bytes: u64,
+    /// The replica needs a snapshot that does not fit beside it.
+    #[prost(bool, tag = "5")]
+    pub cannot_catch_up: bool,
+}
+/// A follower with a full disk asks a leader what it may delete.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ObsoleteRequest {
+    #[prost(message, repeated, tag = "1")]
+    pub partitions: ::prost::alloc::vec::Vec<FollowedPartition>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowedPartition {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub topic_id: ::prost::bytes::Bytes,
+    #[prost(int32, tag = "2")]
+    pub partition: i32,
+    /// Only the leader of this term responds, because an unclean recovery reuses offsets.
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+    /// The leader's commits have stalled, and this follower has no room for what it lacks.
+    #[prost(bool, tag = "4")]
+    pub blocks_commit: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ObsoleteResponse {
+    /// By position in the request.
+    #[prost(map = "uint32, message", tag = "1")]
+    pub partitions: ::std::collections::HashMap<u32, ObsoleteRecords>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ObsoleteRecords {
+    #[prost(int64, tag = "1")]
+    pub log_start: i64,
+    /// The leader has applied the log start before its commit.
+    #[prost(bool, tag = "2")]
+    pub is_uncommitted: bool,
+    #[prost(uint64, tag = "3")]
+    pub commit_index: u64,
+    #[prost(uint64, tag = "4")]
+    pub last_index: u64,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub tier: ::prost::bytes::Bytes,
 }
 /// A transaction log record: the full state of a transactional ID, or a change to it.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -2312,6 +2312,9 @@ pub struct ClusterInfoResponse {
     /// Pairs of live brokers that are not connected to each other, as seen by the responding broker.
     #[prost(message, repeated, tag = "13")]
     pub unconnected: ::prost::alloc::vec::Vec<UnconnectedBrokers>,
+    /// Absent if the controller has not reported it recently.
+    #[prost(message, optional, tag = "14")]
+    pub repair_room: ::core::option::Option<RepairRoom>,
 }
 /// Two brokers without a connection to each other.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2372,6 +2375,9 @@ pub struct BrokerStatus {
     /// The background tasks, by name. Empty if the broker's version does not report them.
     #[prost(message, repeated, tag = "13")]
     pub tasks: ::prost::alloc::vec::Vec<TaskStatus>,
+    /// The free space is below the margin that the broker keeps.
+    #[prost(bool, tag = "14")]
+    pub disk_full: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TaskStatus {
@@ -2580,6 +2586,76 @@ pub struct BalanceResponse {
     pub operation: ::core::option::Option<Operation>,
     #[prost(message, repeated, tag = "2")]
     pub moves: ::prost::alloc::vec::Vec<ReplicaMove>,
+    #[prost(message, optional, tag = "3")]
+    pub estimate: ::core::option::Option<CopyEstimate>,
+    /// Whether continuous balancing is on.
+    #[prost(bool, tag = "4")]
+    pub continuous: bool,
+}
+/// The expected effect of adding and removing replicas. Absent unless all live brokers report their
+/// disks.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CopyEstimate {
+    #[prost(message, repeated, tag = "1")]
+    pub disks: ::prost::alloc::vec::Vec<DiskEstimate>,
+    /// The bytes to copy, and the time that this takes at `cluster.transfer_rate`.
+    #[prost(int64, tag = "2")]
+    pub bytes: i64,
+    #[prost(int64, tag = "3")]
+    pub duration_ms: i64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskEstimate {
+    #[prost(int32, tag = "1")]
+    pub broker_id: i32,
+    #[prost(string, tag = "2")]
+    pub rack: ::prost::alloc::string::String,
+    #[prost(int64, tag = "3")]
+    pub total_bytes: i64,
+    #[prost(int64, tag = "4")]
+    pub used_bytes_before: i64,
+    #[prost(int64, tag = "5")]
+    pub used_bytes_after: i64,
+    /// Bytes per second that are written to the broker's replicas.
+    #[prost(int64, tag = "6")]
+    pub write_rate_before: i64,
+    #[prost(int64, tag = "7")]
+    pub write_rate_after: i64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetContinuousBalancingRequest {
+    #[prost(string, tag = "1")]
+    pub request_id: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub enabled: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetContinuousBalancingResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetReplicationFactorRequest {
+    #[prost(string, tag = "1")]
+    pub request_id: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub topic: ::core::option::Option<TopicRef>,
+    #[prost(int32, tag = "3")]
+    pub replication_factor: i32,
+    #[prost(bool, tag = "4")]
+    pub validate_only: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetReplicationFactorResponse {
+    #[prost(message, optional, tag = "1")]
+    pub estimate: ::core::option::Option<CopyEstimate>,
+}
+/// Whether the other brokers have room for the replicas of any one broker.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RepairRoom {
+    /// Brokers with replicas that the rack rules allow on no other broker.
+    #[prost(int32, repeated, tag = "1")]
+    pub without_spare: ::prost::alloc::vec::Vec<i32>,
+    /// By broker ID, the size of the replicas that would be allowed elsewhere, but fit nowhere.
+    #[prost(map = "int32, int64", tag = "2")]
+    pub missing_bytes: ::std::collections::HashMap<i32, i64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplicaMove {
@@ -3491,7 +3567,7 @@ pub mod admin_service_client {
             let untyped = req.map(crate::unary::Outgoing::new);
             crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
-        /// Balances replicas across brokers with as few moves as possible.
+        /// Balances disk use, write traffic and replica counts across brokers.
         pub async fn balance(
             &mut self,
             request: impl tonic::IntoRequest<super::BalanceRequest>,
@@ -3514,6 +3590,65 @@ pub mod admin_service_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "Balance"));
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
+        }
+        /// Makes the controller balance replicas without being asked. Requires feature level 15.
+        pub async fn set_continuous_balancing(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetContinuousBalancingRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetContinuousBalancingResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/SetContinuousBalancing",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "timberline.v1.AdminService",
+                        "SetContinuousBalancing",
+                    ),
+                );
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
+        }
+        /// Adds or removes replicas of every partition of a topic. Requires feature level 15.
+        pub async fn set_replication_factor(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetReplicationFactorRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetReplicationFactorResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/SetReplicationFactor",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.AdminService", "SetReplicationFactor"),
+                );
             let untyped = req.map(crate::unary::Outgoing::new);
             crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
@@ -3925,11 +4060,27 @@ pub mod admin_service_server {
             tonic::Response<super::ElectPreferredResponse>,
             tonic::Status,
         >;
-        /// Balances replicas across brokers with as few moves as possible.
+        /// Balances disk use, write traffic and replica counts across brokers.
         async fn balance(
             &self,
             request: tonic::Request<super::BalanceRequest>,
         ) -> std::result::Result<tonic::Response<super::BalanceResponse>, tonic::Status>;
+        /// Makes the controller balance replicas without being asked. Requires feature level 15.
+        async fn set_continuous_balancing(
+            &self,
+            request: tonic::Request<super::SetContinuousBalancingRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetContinuousBalancingResponse>,
+            tonic::Status,
+        >;
+        /// Adds or removes replicas of every partition of a topic. Requires feature level 15.
+        async fn set_replication_factor(
+            &self,
+            request: tonic::Request<super::SetReplicationFactorRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetReplicationFactorResponse>,
+            tonic::Status,
+        >;
         /// Unclean recovery: restarts a partition from one replica after its majority is permanently lost.
         async fn force_recover_partition(
             &self,
@@ -4708,6 +4859,101 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = BalanceSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.AdminService/SetContinuousBalancing" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetContinuousBalancingSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::SetContinuousBalancingRequest>
+                    for SetContinuousBalancingSvc<T> {
+                        type Response = super::SetContinuousBalancingResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetContinuousBalancingRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::set_continuous_balancing(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetContinuousBalancingSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.AdminService/SetReplicationFactor" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetReplicationFactorSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::SetReplicationFactorRequest>
+                    for SetReplicationFactorSvc<T> {
+                        type Response = super::SetReplicationFactorResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetReplicationFactorRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::set_replication_factor(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetReplicationFactorSvc(inner);
                         let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -162,6 +162,7 @@ impl<O: Host> Replica<O> {
         if !options.is_restored {
             self.check_transaction(&header, options.registered)?;
         }
+        self.check_space(context)?;
         let batch = if log_append_time {
             let stamped = batch.with_log_append_time(now_ms);
             batch.with_header(stamped).map_err(Rejection::Record)?
@@ -216,7 +217,7 @@ impl<O: Host> Replica<O> {
         if let Err(ProposalRejection::Storage(error)) = &proposed
             && matches!(error, Error::StorageFull { .. } | Error::Io { .. })
         {
-            self.transfer_after_disk_error(error, context.now.at);
+            self.transfer_after_disk_error(error, context);
         }
         proposed.map_err(|why| self.rejection(why))
     }
@@ -297,7 +298,7 @@ impl<O: Host> Replica<O> {
                 log_start,
                 high_watermark,
             })
-        } else if target <= log_start {
+        } else if target <= log_start && !log.has_uncommitted_start() {
             Ok(self.acked_at(0))
         } else {
             let proposed = self.propose(&Proposal::LogStart(target), context);

@@ -27,6 +27,13 @@ impl<O: Host> Replica<O> {
         context.host.set_leadership(&self.partition, lead);
         if before.is_local && !lead.is_local {
             self.clear_leader_state(context.host);
+            // A leader that loses its majority keeps the term, and may not be at fault.
+            if before.committed_in_term
+                && lead.term > before.term
+                && self.transferred_in != before.term
+            {
+                context.host.deposed();
+            }
         }
         self.note_succession(before, lead, context);
         // Comparing terms does not detect a won election, because the replica already had this term

@@ -72,39 +72,70 @@ impl<O: Host> Replica<O> {
         if !self.group.is_leader() {
             return Err(self.not_leader());
         }
-        let best = self.successor(to).ok_or(Rejection::NoSuccessor)?;
+        let best = self.successor(|broker| to.is_none_or(|to| to == broker));
+        let best = best.ok_or(Rejection::NoSuccessor)?;
+        self.transferred_in = self.group.term();
         self.group.transfer(best);
         Ok(())
     }
 
-    /// The most up-to-date voter, restricted to `to` if given.
-    fn successor(&self, to: Option<i32>) -> Option<NodeId> {
+    /// The most up-to-date voter, among the brokers that `may_lead` accepts.
+    fn successor(&self, may_lead: impl Fn(i32) -> bool) -> Option<NodeId> {
         let node = self.group.node();
         let membership = self.group.membership();
         let peers = self.group.peers();
         let best = peers
             .iter()
             .filter(|peer| peer.node != node && peer.active && membership.is_voter(peer.node))
-            .filter(|peer| to.is_none_or(|to| membership.broker_of(peer.node) == Some(to)))
+            .filter(|peer| membership.broker_of(peer.node).is_some_and(&may_lead))
             .max_by_key(|peer| peer.matched);
         best.map(|peer| peer.node)
+    }
+
+    /// Rejects records unless the leader and a majority have room. Trims would otherwise wait behind
+    /// entries that cannot be committed.
+    pub(super) fn check_space(&mut self, context: &BurstContext<'_, O>) -> Result<(), Rejection> {
+        let mut full = context.host.full_brokers();
+        let is_full = self.log().is_disk_full();
+        full.extend(is_full.then_some(context.settings.me));
+        let voters = &self.group.membership().voters;
+        full.retain(|broker| voters.iter().any(|voter| voter.broker == *broker));
+        if full.is_empty() || self.log().ignores_margin() {
+            return Ok(());
+        }
+        let peers = self.group.peers();
+        let with_room = voters.iter().filter(|voter| {
+            !full.contains(&voter.broker)
+                && peers
+                    .iter()
+                    .any(|peer| peer.node == voter.node && peer.active)
+        });
+        match (with_room.count() * 2 > voters.len(), is_full) {
+            (true, false) => return Ok(()),
+            (true, true) => self.transfer_after_disk_error(&"the disk is full", context),
+            (false, _) => {}
+        }
+        full.sort_unstable();
+        Err(Rejection::DiskFull(full))
     }
 
     /// Transfers leadership after a failed append. Rate-limited, since all disks may be full.
     pub(super) fn transfer_after_disk_error(
         &mut self,
-        error: &timberline_storage::Error,
-        now: Instant,
+        error: &dyn std::fmt::Display,
+        context: &BurstContext<'_, O>,
     ) {
+        let (now, full) = (context.now.at, context.host.full_brokers());
         let lately =
             |(at, _): &(Instant, u8)| now.saturating_duration_since(*at) < DISK_TRANSFER_WINDOW;
         let (since, times) = self.disk_error_transfers.filter(lately).unwrap_or((now, 0));
         if times == DISK_TRANSFERS_MAX {
             return;
         }
-        if let Some(successor) = self.successor(None) {
+        if let Some(successor) = self.successor(|broker| !full.contains(&broker)) {
             tracing::warn!(replica = %self.id(), %error, "cannot write entries; transferring leadership to another replica");
             self.disk_error_transfers = Some((since, times + 1));
+            self.transferred_in = self.group.term();
             self.group.transfer(successor);
         }
     }

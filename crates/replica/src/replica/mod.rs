@@ -23,7 +23,7 @@ use timberline_consensus::{
     Body, Envelope, Group, HeartbeatOutcome, Member, NodeId, Output, Proposal, ShardLiveness, Tick,
     View,
 };
-use timberline_storage::{Ages, RaftLog, ReplicaId};
+use timberline_storage::{Ages, EntryKind, RaftLog, ReplicaId};
 
 pub use self::append::WriteOptions;
 
@@ -36,8 +36,6 @@ use crate::leadership::LeaderState;
 use crate::succession::Succession;
 use crate::{LogGroup, METADATA_REPLICA, Now, Settings};
 
-/// Free space required to restart a group that stopped on a full disk.
-const RESTART_MIN_FREE_BYTES: u64 = 1 << 20;
 /// Maximum tracked non-member senders, such as leaders that a new replica does not know yet.
 const SENDERS_MAX: usize = 16;
 
@@ -89,6 +87,8 @@ pub struct Replica<O: Host> {
     /// Rate-limits leadership transfers after failed appends: when the current window began, and
     /// the number of transfers since then.
     disk_error_transfers: Option<(Instant, u8)>,
+    /// The last term in which this replica began to transfer its leadership.
+    transferred_in: u64,
     /// Pending snapshot offers and their times. Unused offers are repeated.
     offered: Vec<(NodeId, Instant)>,
 }
@@ -112,6 +112,7 @@ impl<O: Host> Replica<O> {
             last_in_sync_check: (0, 0),
             last_index_at_election: 0,
             disk_error_transfers: None,
+            transferred_in: 0,
             offered: Vec::new(),
         }
     }
@@ -361,7 +362,9 @@ impl<O: Host> Replica<O> {
         if !self.group.is_stopped_temporarily() {
             return;
         }
-        if self.is_durable() && self.log().reserve(RESTART_MIN_FREE_BYTES).is_ok() {
+        // The group must run in order to free space.
+        let reserve = || self.log().reserve_replicated(EntryKind::Noop, 0);
+        if self.is_durable() && reserve().is_ok() {
             self.reopen(host);
         }
     }

@@ -5,11 +5,12 @@
 //! Each action is planned again when proposed, and skipped if an earlier one made it obsolete. No
 //! state is kept between reconciliation passes.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 
 use timberline_proto::internal::metadata_command::Command;
 use uuid::Uuid;
 
+use super::balance;
 use super::growth::{self, Growth};
 use super::leaders::{self, LeaderMove};
 use super::moves::{self, Move, MoveReason, View};
@@ -25,6 +26,8 @@ pub struct SoftState<'a> {
     pub in_sync: &'a dyn Fn(Uuid, i32) -> Vec<i32>,
     /// Brokers whose vote counts in the metadata group.
     pub voters: &'a BTreeSet<i32>,
+    /// Whether continuous balancing may run now.
+    pub may_balance: bool,
 }
 
 /// An action for the controller to propose.
@@ -37,7 +40,13 @@ pub enum Action {
         planned: Move,
         operation: Option<Uuid>,
     },
-    /// Add replicas to a partition of an internal topic.
+    /// Remove a replica that can only catch up without its old copy.
+    Discard {
+        topic: Uuid,
+        partition: i32,
+        replica: u64,
+    },
+    /// Add replicas to a partition.
     Grow(Growth),
     /// A group left its joint configuration with these voters, as reported by its leader.
     Finish {
@@ -65,6 +74,11 @@ impl Action {
                 plan::roll_back(table, *topic, *partition, now_ms)
             }
             Action::Replace { planned, operation } => plan::replace(table, planned, *operation),
+            Action::Discard {
+                topic,
+                partition,
+                replica,
+            } => plan::discard(table, *topic, *partition, *replica),
             Action::Grow(growth) => plan::grow(table, growth),
             Action::Finish {
                 topic,
@@ -89,27 +103,45 @@ pub fn actions(table: &Table, soft: &SoftState<'_>, now_ms: i64) -> Vec<Action> 
     let mut actions: Vec<Action> = stuck
         .map(|(topic, partition)| Action::RollBack { topic, partition })
         .collect();
-    let balance = open_balance(table);
-    let mut plan = moves::repair_moves(table, soft.view);
-    if balance.is_some() {
-        let taken: HashSet<(Uuid, i32)> =
-            plan.iter().map(|one| (one.topic, one.partition)).collect();
-        let level = moves::balance(table, soft.view.live);
-        let free = level
-            .into_iter()
-            .filter(|one| !taken.contains(&(one.topic, one.partition)));
-        plan.extend(free);
+    let View { live, usage, .. } = soft.view;
+    for (topic, partition, broker) in moves::overflowing(table, usage) {
+        let message = format!("broker {broker} no longer has room for the replica");
+        let failed = plan::fail_move(table, (topic, partition), &message, now_ms);
+        actions.extend(failed.map(|end| Action::FinishOperation(Box::new(end))));
+        actions.push(Action::RollBack { topic, partition });
     }
-    let idle = plan.is_empty();
+    // Only one planner's moves begin in a pass, because each assumes that it has all the room.
+    let balance = open_balance(table);
+    let mut plan = moves::repairs(table, soft.view).moves;
+    let mut idle = plan.is_empty();
+    if idle {
+        let (growth, shortages) = growth::growth(table, live, usage);
+        idle = growth.is_empty();
+        if idle
+            && shortages.is_empty()
+            && let Some((topic, partition, replica)) =
+                moves::discardable(table, soft.view, soft.in_sync)
+        {
+            actions.push(Action::Discard {
+                topic,
+                partition,
+                replica,
+            });
+            idle = false;
+        }
+        let in_flight = table.partitions().filter(|(.., at)| at.reassign.is_some());
+        let available = moves::MOVES_MAX.saturating_sub(in_flight.count());
+        actions.extend(growth.into_iter().take(available).map(Action::Grow));
+    }
+    if idle && (balance.is_some() || soft.may_balance && table.balances_continuously()) {
+        plan = balance::balance(table, live, usage);
+        idle = plan.is_empty();
+    }
     let admitted = moves::admit(table, &plan).into_iter();
     actions.extend(admitted.map(|planned| Action::Replace {
         planned,
         operation: operation_of(table, &planned, balance),
     }));
-    if idle {
-        let growth = growth::growth(table, soft.view.live).into_iter();
-        actions.extend(growth.map(Action::Grow));
-    }
     if idle && balance.is_some() {
         let orders = leaders::balance_preferred(table).into_iter();
         actions.extend(orders.map(|(topic, partition, replicas)| Action::Prefer {
@@ -118,7 +150,8 @@ pub fn actions(table: &Table, soft: &SoftState<'_>, now_ms: i64) -> Vec<Action> 
             order: replicas.iter().map(|replica| replica.id).collect(),
         }));
     }
-    let ends = plan::finish_completed(table, soft.leaders, soft.view.live, soft.voters, now_ms);
+    let is_balanced = idle && usage.awaited.is_disjoint(live);
+    let ends = plan::finish_completed(table, soft.leaders, is_balanced, soft.voters, now_ms);
     actions.extend(
         ends.into_iter()
             .map(|end| Action::FinishOperation(Box::new(end))),
@@ -129,6 +162,13 @@ pub fn actions(table: &Table, soft: &SoftState<'_>, now_ms: i64) -> Vec<Action> 
 /// Leadership transfers to start now.
 pub fn transfers(table: &Table, soft: &SoftState<'_>) -> Vec<LeaderMove> {
     leaders::leader_moves(table, soft.leaders, soft.in_sync, soft.view.live)
+}
+
+/// Whether a broker is down or in maintenance, or an operator's change is running.
+pub fn is_in_maintenance(table: &Table, live: &BTreeSet<i32>) -> bool {
+    let mut brokers = table.brokers().iter();
+    brokers.any(|(id, broker)| !broker.is_active() || !live.contains(id))
+        || table.operations().open().next().is_some()
 }
 
 fn open_balance(table: &Table) -> Option<Uuid> {

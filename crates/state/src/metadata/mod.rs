@@ -4,17 +4,21 @@
 //! - `plan`: turns a request into a command or a typed error.
 //! - `placement`: replica placement. `moves`: replica moves. `growth`: added replicas. `leaders`:
 //!   leader balancing and availability checks.
+//! - `space`: the use of disks. `balance`: moves that even it out. `forecast`: the effect of a plan.
 //! - `control`: the controller's next actions. `leadership`: soft state (leaders, in-sync replicas,
 //!   liveness).
 
+pub mod balance;
 pub mod control;
 mod epochs;
-mod growth;
+pub mod forecast;
+pub mod growth;
 pub mod leaders;
 pub mod leadership;
 pub mod moves;
 pub mod placement;
 pub mod plan;
+pub mod space;
 pub mod table;
 
 #[cfg(test)]

@@ -1,5 +1,4 @@
-//! Plans moves for replicas that are lost, on offline or decommissioning brokers, or poorly spread,
-//! and for rebalancing on request.
+//! Plans moves for replicas that are lost, on offline or decommissioning brokers, or poorly spread.
 //!
 //! A move replaces one replica, and a partition has one reassignment at a time. Plans are complete
 //! and sorted by urgency. [`admit`] applies the concurrency limits, so planning is stateless.
@@ -7,27 +6,26 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use timberline_proto::v1;
 use uuid::Uuid;
 
 use super::placement::{Domain, Overfull, Placement, majority};
-use super::table::{Broker, BrokerState, OperationResult, Partition, Replica, Table, Topic};
+use super::space::{Limit, NEGLIGIBLE_BYTES, Room, Shortage, Usage};
+use super::table::{Broker, BrokerState, OperationResult, Partition, Replica, Table};
 
 /// Maximum concurrent reassignments in the cluster.
 pub const MOVES_MAX: usize = 8;
 /// Maximum concurrent incoming replicas per broker.
 pub const MOVES_PER_BROKER_MAX: usize = 2;
-/// Maximum moves per balancing plan.
-pub const BALANCE_MOVES_MAX: usize = 1000;
-/// Largest difference in replica counts that still counts as balanced.
-const BALANCE_TOLERANCE: usize = 1;
 
-/// Broker liveness, as known locally.
+/// Broker liveness and disk use, as known locally.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a> {
     /// Brokers that are connected.
     pub live: &'a BTreeSet<i32>,
     /// Brokers offline for so long that their replicas must be rebuilt elsewhere.
     pub gone: &'a BTreeSet<i32>,
+    pub usage: &'a Usage,
 }
 
 /// Why a replica should move; the most urgent first.
@@ -41,7 +39,7 @@ pub enum MoveReason {
     Decommission,
     /// The failure domain holds more of the partition's replicas than necessary.
     Spread,
-    /// The replica's broker hosts more replicas than other brokers.
+    /// The replica's broker has more load than other brokers.
     Balance,
 }
 
@@ -122,7 +120,12 @@ pub fn stuck(table: &Table, view: View<'_>) -> Vec<(Uuid, i32)> {
         let change = partition.reassign.as_ref();
         let operation = change.and_then(|change| table.operations().get(change.operation?));
         let ended = operation.and_then(|operation| operation.ended.as_ref());
-        ended.is_some_and(|ended| ended.result == OperationResult::Cancelled)
+        ended.is_some_and(|ended| {
+            matches!(
+                ended.result,
+                OperationResult::Cancelled | OperationResult::Failed
+            )
+        })
     };
     let stuck = table.partitions().filter(|(_, _, partition)| {
         let mut adding = partition.adding().peekable();
@@ -131,18 +134,114 @@ pub fn stuck(table: &Table, view: View<'_>) -> Vec<(Uuid, i32)> {
     stuck.map(|(topic, number, _)| (topic.id, number)).collect()
 }
 
-/// Repair moves by urgency, at most one per partition. Skips partitions being reassigned or without
-/// a majority.
-pub fn repair_moves(table: &Table, view: View<'_>) -> Vec<Move> {
-    let open = |id, broker: &Broker| broker.is_active() && view.live.contains(&id);
-    let mut healing = RepairPlanner {
-        table,
-        view,
-        placement: Placement::of(table, open),
-        paused: rack_is_gone(table, view),
-        domains: domains(table),
-        moves: Vec::new(),
-    };
+/// Returns the reassignments that no longer fit, each with the broker that it would fill.
+pub fn overflowing(table: &Table, usage: &Usage) -> Vec<(Uuid, i32, i32)> {
+    let room = std::cell::LazyCell::new(|| Room::of(table, usage));
+    let found = table.partitions().filter_map(|(topic, number, partition)| {
+        let full = partition.adding().find(|new| room.overflows(new.broker))?;
+        (usage.load(topic.id, number).bytes >= NEGLIGIBLE_BYTES).then_some((
+            topic.id,
+            number,
+            full.broker,
+        ))
+    });
+    found.collect()
+}
+
+/// Returns a stuck replica whose replacement would fit in its place, while all other replicas are in
+/// sync. Once it is removed, the partition grows back to its replication factor.
+pub fn discardable(
+    table: &Table,
+    view: View<'_>,
+    in_sync: impl Fn(Uuid, i32) -> Vec<i32>,
+) -> Option<(Uuid, i32, u64)> {
+    let View { live, usage, .. } = view;
+    // One at a time, because each counts on the free space.
+    if usage.stuck.is_empty() || table.partitions().any(|(.., at)| at.reassign.is_some()) {
+        return None;
+    }
+    let room = Room::of(table, usage);
+    table.partitions().find_map(|(topic, number, partition)| {
+        let replicas = &partition.replicas;
+        let stuck = replicas.iter().find(|one| usage.stuck.contains(&one.id))?;
+        let in_sync = in_sync(topic.id, number);
+        let is_ready = |one: &Replica| {
+            let is_active = table
+                .brokers()
+                .get(&one.broker)
+                .is_some_and(Broker::is_active);
+            is_active
+                && live.contains(&one.broker)
+                && in_sync.contains(&one.broker) == (one.id != stuck.id)
+        };
+        // The room already accounts for what the replica lacks.
+        let stored = usage.disks.get(&stuck.broker)?.replicas.get(&stuck.id)?;
+        let surplus = stored.saturating_sub(usage.load(topic.id, number).bytes) as i64;
+        let fits = room.available(stuck.broker, Limit::Headroom) + surplus >= 0;
+        let regrows = replicas.len() >= 3 && replicas.len() as i32 == topic.replication_factor;
+        (fits && regrows && replicas.iter().all(is_ready)).then_some((topic.id, number, stuck.id))
+    })
+}
+
+/// The repairs that are due.
+#[derive(Debug, Default)]
+pub struct Repairs {
+    /// By urgency, at most one per partition.
+    pub moves: Vec<Move>,
+    /// The replicas that fit nowhere, by partition, each with its current broker.
+    pub shortages: BTreeMap<(Uuid, i32), (i32, Shortage)>,
+}
+
+/// Plans the repair of each live broker's loss in turn. `None` unless all have reported their disks.
+pub fn repair_room(table: &Table, view: View<'_>) -> Option<v1::RepairRoom> {
+    if !view.usage.covers(view.live) {
+        return None;
+    }
+    let mut hosted: BTreeMap<i32, Vec<_>> = BTreeMap::new();
+    // With fewer than three replicas, no majority would be left to repair the partition.
+    for (topic, number, partition) in table.partitions().filter(|(.., at)| at.target().len() >= 3) {
+        for (rank, replica) in partition.target().iter().enumerate() {
+            hosted.entry(replica.broker).or_default().push((
+                topic,
+                number,
+                partition.target(),
+                rank,
+            ));
+        }
+    }
+    let (mut planner, mut result) = (RepairPlanner::new(table, view), v1::RepairRoom::default());
+    let room = planner.room.clone();
+    for (broker, replicas) in hosted {
+        let mut moved = Vec::new();
+        for (topic, number, replicas, rank) in replicas {
+            let bytes = view.usage.load(topic.id, number).bytes;
+            match planner.elsewhere((topic.id, bytes), replicas, rank) {
+                Some((_, Ok(to))) => {
+                    planner.room.take(to, bytes);
+                    planner.placement.move_replica(topic.id, broker, to, false);
+                    moved.push((topic.id, to));
+                }
+                Some((_, Err(_))) => {
+                    *result.missing_bytes.entry(broker).or_default() += bytes.max(1) as i64
+                }
+                None => result.without_spare.push(broker),
+            }
+        }
+        planner.room.clone_from(&room);
+        for (topic, to) in moved {
+            planner.placement.move_replica(topic, to, broker, false);
+        }
+    }
+    if table.brokers().len() <= 3 {
+        result.without_spare = table.brokers().keys().copied().collect();
+    }
+    result.without_spare.dedup();
+    Some(result)
+}
+
+/// Plans repairs. Skips partitions being reassigned or without a majority.
+pub fn repairs(table: &Table, view: View<'_>) -> Repairs {
+    let mut healing = RepairPlanner::new(table, view);
     for reason in [
         MoveReason::Lost,
         MoveReason::Gone,
@@ -151,7 +250,7 @@ pub fn repair_moves(table: &Table, view: View<'_>) -> Vec<Move> {
     ] {
         healing.pass(reason);
     }
-    healing.moves
+    healing.repairs
 }
 
 /// Counts the failure domains of the brokers that are not leaving the cluster.
@@ -168,12 +267,31 @@ struct RepairPlanner<'a> {
     paused: bool,
     /// The number of failure domains, including offline ones.
     domains: usize,
-    moves: Vec<Move>,
+    room: Room,
+    repairs: Repairs,
 }
 
-impl RepairPlanner<'_> {
+/// A partition's topic and size in bytes.
+type Subject = (Uuid, u64);
+/// The rank of a replica to replace, and its destination.
+type Choice = Option<(usize, Result<i32, Shortage>)>;
+
+impl<'a> RepairPlanner<'a> {
+    fn new(table: &'a Table, view: View<'a>) -> Self {
+        let open = |id, broker: &Broker| broker.is_active() && view.live.contains(&id);
+        RepairPlanner {
+            table,
+            view,
+            placement: Placement::of(table, open),
+            paused: rack_is_gone(table, view),
+            domains: domains(table),
+            room: Room::of(table, view.usage),
+            repairs: Repairs::default(),
+        }
+    }
+
     fn pass(&mut self, reason: MoveReason) {
-        let planned: HashSet<(Uuid, i32)> = self.moves.iter().map(Move::key).collect();
+        let planned: HashSet<(Uuid, i32)> = self.repairs.moves.iter().map(Move::key).collect();
         for (topic, number, partition) in self.table.partitions() {
             if partition.reassign.is_some()
                 || planned.contains(&(topic.id, number))
@@ -182,17 +300,28 @@ impl RepairPlanner<'_> {
                 continue;
             }
             let replicas = &partition.replicas;
+            let bytes = self.view.usage.load(topic.id, number).bytes;
+            let subject = (topic.id, bytes);
             let found = match reason {
-                MoveReason::Lost => self.lost(replicas),
-                MoveReason::Gone => self.gone(topic, replicas),
-                MoveReason::Decommission => self.leaving(topic, replicas),
-                MoveReason::Spread | MoveReason::Balance => self.spread(topic, replicas),
+                MoveReason::Lost => self.lost(subject, replicas),
+                MoveReason::Gone => self.gone(subject, replicas),
+                MoveReason::Decommission => self.leaving(subject, replicas),
+                MoveReason::Spread | MoveReason::Balance => self.spread(subject, replicas),
             };
             let Some((rank, to)) = found else { continue };
             let replica = replicas[rank];
+            let to = match to {
+                Ok(to) => to,
+                Err(shortage) => {
+                    let entry = self.repairs.shortages.entry((topic.id, number));
+                    entry.or_insert((replica.broker, shortage));
+                    continue;
+                }
+            };
+            self.room.take(to, bytes);
             self.placement
                 .move_replica(topic.id, replica.broker, to, rank == 0);
-            self.moves.push(Move {
+            self.repairs.moves.push(Move {
                 topic: topic.id,
                 partition: number,
                 replica: replica.id,
@@ -214,43 +343,61 @@ impl RepairPlanner<'_> {
         usable.count() >= majority(partition.replicas.len())
     }
 
-    /// Recreates a lost replica on the same broker, once that broker is active.
-    fn lost(&self, replicas: &[Replica]) -> Option<(usize, i32)> {
+    /// Recreates a lost replica once its broker is active: there, unless the new disk is too small.
+    fn lost(&self, subject: Subject, replicas: &[Replica]) -> Choice {
         let may = |replica: &Replica| {
             let broker = self.table.brokers().get(&replica.broker);
             self.is_live(replica.broker) && broker.is_some_and(Broker::is_active)
         };
         let rank = replicas.iter().position(|one| one.lost && may(one))?;
-        Some((rank, replicas[rank].broker))
+        let (broker, bytes) = (replicas[rank].broker, subject.1);
+        if self.room.fits(broker, bytes, Limit::Margin) {
+            return Some((rank, Ok(broker)));
+        }
+        if self.view.usage.awaited.contains(&broker) {
+            return None;
+        }
+        let rack = self.table.brokers().get(&broker)?.rack.clone();
+        self.elsewhere(subject, replicas, rank)
+            .or(Some((rank, Err(Shortage { rack, bytes }))))
     }
 
-    /// Moves a replica off a dead broker. With three or more racks, no rack may gain a majority.
-    fn gone(&self, topic: &Topic, replicas: &[Replica]) -> Option<(usize, i32)> {
+    /// Moves a replica off a dead broker. A drained broker is expected to return.
+    fn gone(&self, subject: Subject, replicas: &[Replica]) -> Choice {
         if self.paused {
             return None;
         }
-        let is_gone = |one: &Replica| self.view.gone.contains(&one.broker);
+        let is_gone = |one: &Replica| {
+            let broker = self.table.brokers().get(&one.broker);
+            self.view.gone.contains(&one.broker)
+                && broker.is_none_or(|broker| broker.state != BrokerState::Draining)
+        };
         let mut ranks = replicas.iter();
         let rank = ranks.position(|one| is_gone(one) && !self.is_live(one.broker))?;
+        self.elsewhere(subject, replicas, rank)
+    }
+
+    /// With three or more racks, no rack may gain a majority.
+    fn elsewhere(&self, subject: Subject, replicas: &[Replica], rank: usize) -> Choice {
         let spread = self.placement.spread(&others(replicas, rank));
         let most = majority(replicas.len());
         let three = self.domains >= 3;
-        self.choose(topic, replicas, rank, |domain| {
+        self.choose(subject, replicas, rank, |domain| {
             !three || spread[domain] + 1 < most
         })
     }
 
-    fn leaving(&self, topic: &Topic, replicas: &[Replica]) -> Option<(usize, i32)> {
+    fn leaving(&self, subject: Subject, replicas: &[Replica]) -> Choice {
         let leaves = |one: &Replica| {
             let broker = self.table.brokers().get(&one.broker);
             broker.is_none_or(|broker| broker.state == BrokerState::Decommissioning)
         };
         let rank = replicas.iter().position(leaves)?;
-        self.choose(topic, replicas, rank, |_| true)
+        self.choose(subject, replicas, rank, |_| true)
     }
 
     /// Picks a replica to move out of the fullest domain, choosing the preferred leader last.
-    fn spread(&self, topic: &Topic, replicas: &[Replica]) -> Option<(usize, i32)> {
+    fn spread(&self, subject: Subject, replicas: &[Replica]) -> Choice {
         let brokers = brokers_of(replicas);
         let Overfull {
             domain,
@@ -261,21 +408,21 @@ impl RepairPlanner<'_> {
             .iter()
             .rposition(|&broker| self.placement.domain(broker) == Some(domain))?;
         let spread = self.placement.spread(&brokers);
-        self.choose(topic, replicas, rank, |to| spread[to] + 1 < most)
+        self.choose(subject, replicas, rank, |to| spread[to] + 1 < most)
     }
 
     /// Chooses a new broker for the replica at `rank`.
     fn choose(
         &self,
-        topic: &Topic,
+        subject: Subject,
         replicas: &[Replica],
         rank: usize,
         allow: impl Fn(Domain) -> bool,
-    ) -> Option<(usize, i32)> {
+    ) -> Choice {
         let others = others(replicas, rank);
         let from = replicas[rank].broker;
         let allow = |broker, domain| broker != from && allow(domain);
-        let to = self.placement.choose(topic.id, &others, allow)?;
+        let to = self.room.choose(&self.placement, subject, &others, allow)?;
         Some((rank, to))
     }
 }
@@ -291,7 +438,7 @@ impl Move {
     }
 }
 
-/// Returns the moves that fit the concurrency limits.
+/// Returns the moves that fit the concurrency limits. Only the first move of a partition may begin.
 pub fn admit(table: &Table, plan: &[Move]) -> Vec<Move> {
     let mut in_flight = 0;
     let mut receiving: BTreeMap<i32, usize> = BTreeMap::new();
@@ -302,128 +449,22 @@ pub fn admit(table: &Table, plan: &[Move]) -> Vec<Move> {
         }
     }
     let mut admitted = Vec::new();
+    let (mut seen, mut deferred) = (HashSet::new(), HashSet::new());
     for one in plan {
         if in_flight >= MOVES_MAX {
             break;
         }
         let receives = receiving.entry(one.to).or_default();
-        if *receives < MOVES_PER_BROKER_MAX {
+        // A balancing move is an improvement only after the earlier moves of its brokers.
+        let is_early = one.reason == MoveReason::Balance
+            && (deferred.contains(&one.from) || deferred.contains(&one.to));
+        if seen.insert(one.key()) && !is_early && *receives < MOVES_PER_BROKER_MAX {
             *receives += 1;
             in_flight += 1;
             admitted.push(*one);
+        } else {
+            deferred.extend([one.from, one.to]);
         }
     }
     admitted
-}
-
-/// Plans up to [`BALANCE_MOVES_MAX`] moves that balance active, live brokers without worsening rack
-/// spread. Skips partitions being reassigned or with an offline replica.
-pub fn balance(table: &Table, live: &BTreeSet<i32>) -> Vec<Move> {
-    let open = |id, broker: &Broker| broker.is_active() && live.contains(&id);
-    let mut balance = Balance {
-        placement: Placement::of(table, open),
-        movable: BTreeMap::new(),
-    };
-    for (topic, number, partition) in table.partitions() {
-        let whole = partition.replicas.iter();
-        if partition.reassign.is_some() || !whole.clone().all(|one| live.contains(&one.broker)) {
-            continue;
-        }
-        for (rank, replica) in whole.enumerate() {
-            let movable = Movable {
-                topic: topic.id,
-                number,
-                rank,
-                replica: *replica,
-                partition,
-            };
-            let of = balance.movable.entry(replica.broker).or_default();
-            of.push(movable);
-        }
-    }
-    let mut moves = Vec::new();
-    while moves.len() < BALANCE_MOVES_MAX {
-        match balance.next() {
-            Some(one) => moves.push(one),
-            None => break,
-        }
-    }
-    moves
-}
-
-struct Balance<'a> {
-    placement: Placement,
-    /// Replicas of partitions that are not moved yet, by broker.
-    movable: BTreeMap<i32, Vec<Movable<'a>>>,
-}
-
-#[derive(Clone, Copy)]
-struct Movable<'a> {
-    topic: Uuid,
-    number: i32,
-    rank: usize,
-    replica: Replica,
-    partition: &'a Partition,
-}
-
-impl<'a> Balance<'a> {
-    /// The next move, from a broker with many replicas to a broker with few.
-    fn next(&mut self) -> Option<Move> {
-        let mut brokers: Vec<i32> = self.placement.open_brokers().collect();
-        brokers.sort_by_key(|&broker| (self.placement.replicas(broker), broker));
-        for &from in brokers.iter().rev() {
-            for &to in &brokers {
-                if self.placement.replicas(from) <= self.placement.replicas(to) + BALANCE_TOLERANCE
-                {
-                    break;
-                }
-                if let Some(found) = self.best(from, to) {
-                    return Some(self.take(found, to));
-                }
-            }
-        }
-        None
-    }
-
-    /// The replica whose move best balances its topic, avoiding preferred leaders on ties.
-    fn best(&self, from: i32, to: i32) -> Option<Movable<'a>> {
-        let movable = self.movable.get(&from)?.iter();
-        let fits = movable.filter(|one| self.fits(one, to));
-        let gain = |one: &Movable<'_>| {
-            let on = |broker| self.placement.replicas_of(one.topic, broker);
-            on(from) as i64 - on(to) as i64
-        };
-        fits.copied().max_by_key(|one| {
-            let first = std::cmp::Reverse((one.replica.id, one.number));
-            (gain(one), one.rank > 0, first)
-        })
-    }
-
-    fn fits(&self, one: &Movable<'_>, to: i32) -> bool {
-        let brokers = brokers_of(&one.partition.replicas);
-        let domain = |broker| self.placement.domain(broker);
-        let (Some(source), Some(destination)) = (domain(one.replica.broker), domain(to)) else {
-            return false;
-        };
-        let spread = self.placement.spread(&brokers);
-        !brokers.contains(&to) && (source == destination || spread[destination] < spread[source])
-    }
-
-    fn take(&mut self, one: Movable<'_>, to: i32) -> Move {
-        let planned = Move {
-            topic: one.topic,
-            partition: one.number,
-            replica: one.replica.id,
-            from: one.replica.broker,
-            to,
-            reason: MoveReason::Balance,
-        };
-        let leads = one.rank == 0;
-        self.placement
-            .move_replica(planned.topic, planned.from, to, leads);
-        for movable in self.movable.values_mut() {
-            movable.retain(|other| (other.topic, other.number) != planned.key());
-        }
-        planned
-    }
 }

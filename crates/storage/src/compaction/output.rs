@@ -160,8 +160,12 @@ impl Output {
 
     fn flush(&mut self) -> Result<()> {
         let shared = &self.log.shared;
-        let wanted =
-            self.buffer.len() as u64 + self.log.config().segment_bytes.min(RESERVED_FREE_BYTES);
+        let mut kept = self.log.config().segment_bytes.min(RESERVED_FREE_BYTES);
+        // The margin exists for work that frees space.
+        if let margin @ 1.. = shared.space.get().margin_bytes {
+            kept = kept.min(margin / 16);
+        }
+        let wanted = self.buffer.len() as u64 + kept;
         if shared
             .disk
             .free_bytes(&shared.logs_dir())

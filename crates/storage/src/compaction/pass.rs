@@ -155,7 +155,8 @@ impl Pass {
         // indefinitely.
         let span_ms = next.last.time_ms.abs_diff(begins_ms);
         let is_short = config.retention_ms.is_none_or(|ms| span_ms <= ms / 2);
-        bytes < config.segment_bytes / 2 && is_short
+        // Inputs are deleted only when their output is complete.
+        bytes < config.segment_bytes / 2 && is_short && !self.log.is_disk_full()
     }
 
     fn rewrite_next(&mut self) -> Result<()> {

@@ -571,7 +571,7 @@ impl Segment {
             return Ok(());
         }
         let grown = (reserved * 2)
-            .min(reserved + EXTENT_MAX)
+            .min(reserved + EXTENT_MAX.min(shared.space.preallocation_max() / PAGE * PAGE))
             .min(limit.next_multiple_of(4096));
         let file = &self.handle(shared)?.file;
         let target = need.max(grown);
@@ -595,6 +595,7 @@ impl Segment {
                 ));
             }
         };
+        shared.space.allocated(done - reserved);
         self.reserved.store(done, Ordering::Release);
         Ok(())
     }

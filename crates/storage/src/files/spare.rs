@@ -1,8 +1,8 @@
 //! A reserve file that shrinks when an operation that frees space finds the disk full.
 //!
 //! Trims, deletions and the no-op that precedes them are ordinary entries, and after an unclean
-//! shutdown an entry needs a new segment. Recovery also needs space. The last half is reserved for
-//! the log that records deletions.
+//! shutdown an entry needs a new segment. Recovery also needs space. Half of the minimum size is
+//! reserved for the log that records deletions.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -14,6 +14,8 @@ use crate::error::Error;
 
 /// The name of the reserve file.
 const SPARE: &str = "spare";
+/// Enough for each log to start a segment.
+pub(super) const BYTES_PER_LOG: u64 = 20 << 10;
 /// Minimum bytes to release at a time.
 const RELEASE_MIN: u64 = 64 << 10;
 /// The reserve is refilled only if this many bytes remain free afterwards.
@@ -24,7 +26,9 @@ const REFILL_MARGIN: u64 = 1 << 20;
 pub(crate) enum Allowance {
     /// None of the reserve.
     None,
-    /// Half of the reserve.
+    /// A quarter of the reserve.
+    Quarter,
+    /// All but half of the minimum size.
     Half,
     /// The whole reserve.
     All,
@@ -33,8 +37,10 @@ pub(crate) enum Allowance {
 /// The reserved space of one directory.
 #[derive(Debug, Default)]
 pub(crate) struct Spare {
+    /// The minimum size.
     bytes: u64,
-    resize_lock: Mutex<()>,
+    /// The size that the logs need. Locked while the file is resized.
+    wanted: Mutex<u64>,
 }
 
 impl Spare {
@@ -46,18 +52,19 @@ impl Spare {
     }
 
     /// Refills the reserve if enough space is free. A later call retries after a failure.
-    pub(crate) fn fill(&self, disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
-        let _guard = self.resize_lock.lock();
+    pub(crate) fn fill(&self, disk: &dyn Disk, dir: &Path, for_logs: u64) -> std::io::Result<()> {
+        let mut wanted = self.wanted.lock();
+        *wanted = self.bytes.max(self.bytes / 2 + for_logs);
         if self.bytes == 0 {
             return Ok(());
         }
         let file = disk.open(&dir.join(SPARE), OpenMode::CreateOrOpen)?;
         let has = file.len()?;
-        let lacks = self.bytes.saturating_sub(has);
+        let lacks = wanted.saturating_sub(has);
         if lacks == 0 || disk.free_bytes(dir)? < lacks + REFILL_MARGIN {
             return Ok(());
         }
-        file.reserve(has, self.bytes)?;
+        file.reserve(has, *wanted)?;
         // The reserve must survive a power loss, when it is needed most.
         file.sync()?;
         disk.sync_dir(dir)
@@ -65,12 +72,15 @@ impl Spare {
 
     /// Releases part of the reserve. Returns false if nothing is left for `need`.
     pub(crate) fn release(&self, disk: &dyn Disk, dir: &Path, bytes: u64, need: Allowance) -> bool {
+        if need == Allowance::None {
+            return false;
+        }
+        let wanted = self.wanted.lock();
         let keep = match need {
-            Allowance::None => return false,
+            Allowance::None | Allowance::Quarter => self.bytes.max(*wanted) / 4 * 3,
             Allowance::Half => self.bytes / 2,
             Allowance::All => 0,
         };
-        let _guard = self.resize_lock.lock();
         let given = || {
             let file = disk.open(&dir.join(SPARE), OpenMode::Existing)?;
             let has = file.len()?;

@@ -197,6 +197,7 @@ impl RaftLog {
         let len = frame::frame_len(draft.payload_len);
         let segment = self.file_for(state, draft.kind, &draft.body, len)?;
         let (header, parts) = stamp(draft, &state.tail);
+        self.space.appended_bytes.fetch_add(len, Ordering::Relaxed);
         self.write(state, &segment, &header, parts)
     }
 
@@ -313,6 +314,8 @@ impl RaftLog {
             body: parts.body,
         });
         self.segments.grow(len);
+        self.space.rejected_snapshots.store(0, Ordering::Relaxed);
+        self.space.lacks_room.store(false, Ordering::Relaxed);
         self.enqueue(state);
         Ok(Appended {
             index: header.index,
@@ -367,12 +370,16 @@ impl RaftLog {
         len: u64,
         kind: EntryKind,
     ) -> Result<Arc<Segment>> {
+        let config = self.config();
         let need = match kind {
-            _ if self.config().makes_space => Allowance::All,
+            _ if config.makes_space => Allowance::All,
             // Moving a replica off a full disk requires membership changes.
-            EntryKind::LogStart | EntryKind::Tier | EntryKind::Noop | EntryKind::Config => {
-                Allowance::Half
-            }
+            EntryKind::LogStart
+            | EntryKind::Tier
+            | EntryKind::Decision
+            | EntryKind::Noop
+            | EntryKind::Config => Allowance::Half,
+            _ if config.is_state_log => Allowance::Quarter,
             _ => Allowance::None,
         };
         let small = matches!(kind, EntryKind::LogStart | EntryKind::Tier);
@@ -391,7 +398,11 @@ impl RaftLog {
         small: bool,
     ) -> Result<Arc<Segment>> {
         let config = self.config();
-        let limit = config.segment_bytes.max(FIRST_FRAME + len);
+        let limit = self
+            .shared
+            .space
+            .segment_bytes(config.segment_bytes)
+            .max(FIRST_FRAME + len);
         self.reopen_tail(state);
         let active = self.segments.read().last().cloned();
         if let Some(active) = active.filter(|_| !state.tail_closed) {

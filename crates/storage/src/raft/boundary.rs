@@ -9,6 +9,7 @@ use super::{LogState, RaftLog};
 use crate::error::{Error, Result};
 use crate::files::Shared;
 use crate::files::segment::Segment;
+use crate::files::spare::Allowance;
 use crate::format::membership::Membership;
 use crate::format::position::LogPosition;
 use crate::ids::FileId;
@@ -194,6 +195,6 @@ impl RaftLog {
                 return Ok(());
             }
         }
-        self.start_next_file(&mut state)
+        (self.shared).with_spare(Allowance::Half, || self.start_next_file(&mut state))
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::{LogState, RaftLog};
 use crate::bugs::Bug;
 use crate::files::segment::Segment;
+use crate::files::space::Margin;
 use crate::format::table::{TableFile, TableReplica};
 use crate::format::tier::TierState;
 
@@ -124,7 +125,9 @@ impl RaftLog {
             .chain(&state.dead)
             .map(|f| f.end())
             .sum();
-        if retained_bytes > self.shared.options.pinned_bytes_max {
+        if retained_bytes > self.shared.options.pinned_bytes_max
+            || retained_bytes > 0 && !self.shared.has_room(0, Margin::Half)
+        {
             state.pins.release();
             drop_count = below;
             deletable.append(&mut state.dead);

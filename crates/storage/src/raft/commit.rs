@@ -1,6 +1,7 @@
 //! Commits entries, which advances the high watermark and log start and allows sealing.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::tail::release;
 use super::{LogState, RaftLog};
@@ -59,6 +60,9 @@ impl RaftLog {
             self.change_tier(|state| state.commit(at.term, at.index, &pointer));
         }
         if let Some(start) = log_start {
+            if start >= self.space.uncommitted_start.load(Ordering::Relaxed) {
+                self.space.uncommitted_start.store(0, Ordering::Relaxed);
+            }
             self.segments.advance_start(start);
             self.shared.want_checkpoint();
         }

@@ -7,10 +7,10 @@
 use std::sync::Arc;
 
 use super::{LogState, RaftLog};
-use crate::files::segment::Segment;
 use crate::format::footer::Footer;
 use crate::format::index::SparseIndex;
 use crate::format::kind::SegmentKind;
+use crate::format::position::LogPosition;
 use crate::format::producers::Producers;
 use crate::raft::boundary::Sealed;
 
@@ -22,11 +22,14 @@ pub(crate) struct MidSegmentBoundary {
 }
 
 impl MidSegmentBoundary {
-    /// Encodes the footer for a segment that ends at this boundary.
-    pub(crate) fn footer(&self, file: &Segment) -> Vec<u8> {
+    /// Encodes the footer for a segment from `first` to this boundary, which is `end` bytes into it.
+    pub(crate) fn footer(&self, first: LogPosition, end: u64) -> Vec<u8> {
         let footer = Footer {
-            first: file.first,
-            last: self.end.last,
+            first,
+            last: LogPosition {
+                pos: end,
+                ..self.end.last
+            },
             producers: self.producers.clone(),
             index: SparseIndex::new(),
             kind: SegmentKind::Uncompacted,

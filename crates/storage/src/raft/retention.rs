@@ -15,6 +15,8 @@ use crate::format::frame::EntryKind;
 /// Minimum segment age in ms before a short retention time causes a roll. Each roll costs one or
 /// two syncs.
 pub const ROLL_MS_MIN: u64 = 60_000;
+/// On a full disk, an active segment of this size is rolled.
+const ROLL_WHEN_FULL_BYTES: u64 = 1 << 20;
 
 impl RaftLog {
     /// Declares that committed entry `index` of a state log supersedes all earlier entries. The
@@ -137,7 +139,7 @@ impl RaftLog {
     }
 
     /// Rolls the active segment if its first entry is older than `segment.ms` or the retention
-    /// time.
+    /// time, or if the disk is full.
     ///
     /// # Errors
     /// The new segment cannot be created.
@@ -184,9 +186,14 @@ impl RaftLog {
         let old = state
             .active_since_ms
             .is_some_and(|since| ages.is_over(since, max));
+        // Only closed segments can be compacted or evicted.
+        let is_large = active
+            .as_ref()
+            .is_some_and(|f| f.end() >= ROLL_WHEN_FULL_BYTES);
+        let is_due = old || is_large && self.is_disk_full();
         // An empty segment is not rolled because of its age.
         let has_entries = active.is_some_and(|f| f.id == state.tail.file);
-        if old && has_entries && self.check_writable(&state).is_ok() {
+        if is_due && has_entries && self.check_writable(&state).is_ok() {
             self.start_next_file(&mut state)?;
             state.active_since_ms = None;
         }
@@ -212,11 +219,9 @@ impl RaftLog {
                 .zip(newest)
                 .is_some_and(|(decision, first)| first < decision.goal.compact_below)
         {
-            return self.start_file(
-                state,
-                len,
-                self.config().segment_bytes.max(FIRST_FRAME + len),
-            );
+            let limit = self.config().segment_bytes.max(FIRST_FRAME + len);
+            return (self.shared)
+                .with_spare(Allowance::Half, || self.start_file(state, len, limit));
         }
         let leaves_nothing = kind == EntryKind::LogStart
             && start.is_some_and(|start| start >= end)

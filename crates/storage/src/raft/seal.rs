@@ -10,6 +10,7 @@ use crate::Ages;
 use crate::error::{Error, Result, full_or};
 use crate::files::bad_sectors::is_blocked;
 use crate::files::segment::{PAGE, Segment, WINDOW_BYTES_MAX};
+use crate::files::spare::Allowance;
 use crate::format::footer::Footer;
 use crate::format::index::SparseIndex;
 use crate::format::kind::SegmentKind;
@@ -197,7 +198,10 @@ impl PendingSeal {
     /// [`Error::StorageFull`] and [`Error::InUse`] are retried later. Other errors are not retried.
     pub(crate) fn run(&self) -> Result<()> {
         let log = &self.log;
-        let mut result = self.write_footer();
+        // A segment cannot be deleted while it waits for its footer.
+        let mut result = log
+            .shared
+            .with_spare(Allowance::Half, || self.write_footer());
         if self.file.segment.is_deleted() {
             result = Ok(());
         }

@@ -26,6 +26,7 @@ use crate::disk::{DiskFile, OpenMode};
 use crate::error::{Error, Result, full_or};
 use crate::files::Shared;
 use crate::files::segment::Segment;
+use crate::files::spare::Allowance;
 use crate::format::effects::{Effects, Payload, validate_frame};
 use crate::format::file_header::{FIRST_FRAME, FileHeader};
 use crate::format::footer::Footer;
@@ -254,7 +255,8 @@ impl Install {
         if self.stages[segment].checked.is_some() {
             return Ok(());
         }
-        let file = self.open(segment)?;
+        let shared = Arc::clone(&self.log.shared);
+        let file = shared.with_spare(self.allowance(), || self.open(segment))?;
         file.write_at(pos, &[bytes])
             .map_err(|e| full_or(e, bytes.len() as u64, self.io(segment, "writing")))?;
         let stage = &mut self.stages[segment];
@@ -271,6 +273,23 @@ impl Install {
         self.complete(segment)
     }
 
+    /// The size of all segments.
+    pub fn total_bytes(&self) -> u64 {
+        self.manifest
+            .segments
+            .iter()
+            .map(SegmentManifest::end)
+            .sum()
+    }
+
+    /// A snapshot that replaces a larger log frees space.
+    fn allowance(&self) -> Allowance {
+        match self.total_bytes() < self.log.segments().size_bytes() {
+            true => Allowance::Half,
+            false => Allowance::None,
+        }
+    }
+
     /// Returns the staged file, creating and preallocating it if necessary.
     fn open(&mut self, segment: usize) -> Result<Arc<dyn DiskFile>> {
         let stage = &self.stages[segment];
@@ -278,6 +297,9 @@ impl Install {
             return Ok(file);
         }
         let end = self.manifest.segments[segment].end();
+        if !self.log.has_room_for_snapshot(self.total_bytes()) {
+            return Err(Error::StorageFull { wanted: end });
+        }
         let shared = &self.log.shared;
         let id = shared.allocate_file();
         let path = shared.segment_path(self.log.spec(), id);
@@ -289,10 +311,16 @@ impl Install {
             file: Some(file.clone()),
         });
         if let Err(e) = reserved {
+            self.log.space.lacks_room.store(true, Ordering::Relaxed);
             let error = full_or(e, end, self.io(segment, "extending"));
             self.discard(segment);
             return Err(error);
         }
+        self.log.shared.space.allocated(end);
+        let opened = self.stages.iter().zip(&self.manifest.segments);
+        let opened = opened.filter(|(stage, _)| stage.open.is_some());
+        let staged = opened.map(|(_, segment)| segment.end()).sum();
+        self.log.space.staged_bytes.store(staged, Ordering::Relaxed);
         if self.log.shared.has_bug(Bug::StagedLive) {
             journal_staged(&self.log, id, &self.manifest.segments[segment].first);
         }
@@ -424,6 +452,11 @@ impl Install {
     /// [`Error::Refused`] if bytes are missing, [`Error::Corrupt`] if the membership does not match
     /// the entries, [`Error::StorageFull`], [`Error::Poisoned`], I/O errors.
     pub fn finish(&mut self) -> Result<()> {
+        let shared = Arc::clone(&self.log.shared);
+        shared.with_spare(self.allowance(), || self.try_finish())
+    }
+
+    fn try_finish(&mut self) -> Result<()> {
         if self.finished.is_some() {
             return Ok(());
         }
@@ -577,6 +610,7 @@ impl Drop for Install {
                 stage.discard(&self.log.shared);
             }
         }
+        self.log.space.staged_bytes.store(0, Ordering::Relaxed);
         self.log.staging.store(false, Ordering::Release);
     }
 }

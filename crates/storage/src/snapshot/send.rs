@@ -15,6 +15,7 @@ use crate::format::decision::CompactionState;
 use crate::format::file_header::FIRST_FRAME;
 use crate::format::footer::Footer;
 use crate::format::manifest::{EntryPosition, SegmentManifest, SnapshotManifest};
+use crate::format::position::LogPosition;
 use crate::format::tier::TierState;
 use crate::raft::RaftLog;
 use crate::raft::boundary::SegmentPin;
@@ -32,6 +33,8 @@ pub struct Snapshot {
     files: Vec<Arc<Segment>>,
     /// The in-memory footer, if the snapshot ends mid-segment.
     footer: Option<Vec<u8>>,
+    /// The bytes of frames that are left out at the start of the first segment.
+    skipped: u64,
     pin: Arc<SegmentPin>,
 }
 
@@ -39,6 +42,8 @@ pub struct Snapshot {
 struct Pinned {
     files: Vec<Arc<Segment>>,
     ends: Vec<EntryPosition>,
+    /// Set if the first segment begins with trimmed damage.
+    intact_from: Option<LogPosition>,
     mid_segment_boundary: Option<MidSegmentBoundary>,
     compaction: CompactionState,
     tier: TierState,
@@ -79,19 +84,30 @@ impl Snapshot {
                 footer_crc,
             });
         }
+        let skipped = pinned.intact_from.map_or(0, |from| from.pos - FIRST_FRAME);
+        if let (Some(from), Some(segment)) = (pinned.intact_from, segments.first_mut()) {
+            segment.first = EntryPosition::of(&from);
+            segment.frames_end -= skipped;
+            (segment.footer_len, segment.footer_crc) = (0, 0);
+        }
+        let last_from = pinned.intact_from.filter(|_| files.len() == 1);
         let (Some(last), Some(segment)) = (files.last(), segments.last_mut()) else {
             return Ok(None);
         };
         let mut footer = None;
         let membership = match &pinned.mid_segment_boundary {
             Some(mid_segment_boundary) => {
-                let bytes = mid_segment_boundary.footer(last);
-                segment.frames_end = mid_segment_boundary.end.last.pos;
+                segment.frames_end =
+                    mid_segment_boundary.end.last.pos - last_from.map_or(0, |_| skipped);
+                let bytes = mid_segment_boundary
+                    .footer(last_from.unwrap_or(last.first), segment.frames_end);
                 segment.footer_len = bytes.len() as u64;
                 segment.footer_crc = Footer::crc_of(&bytes);
                 footer = Some(bytes);
                 mid_segment_boundary.end.membership.clone()
             }
+            // The stored footer describes the whole segment.
+            None if last_from.is_some() => Default::default(),
             None => {
                 let footer = last.read_footer(&*last.read_handle(&log.shared)?.file)?;
                 footer.map(|f| f.membership).unwrap_or_default()
@@ -108,7 +124,7 @@ impl Snapshot {
             };
         }
         let end = ends.last().map_or(0, |last| last.next_offset);
-        let first = files.first().map_or(0, |f| f.first.next_offset);
+        let first = segments.first().map_or(0, |f| f.first.next_offset);
         let tier = pinned.tier.up_to(end);
         let is_covered = tier.pointer.local_start >= first;
         let lowest = match is_covered && !log.shared.has_bug(Bug::SnapshotHidesRemote) {
@@ -129,6 +145,7 @@ impl Snapshot {
             log: log.clone(),
             files,
             footer,
+            skipped,
             pin: pinned.pin,
         }))
     }
@@ -160,14 +177,19 @@ impl Snapshot {
             None => len,
         };
         let mut bytes = vec![0; in_file];
+        let from = if segment == 0 {
+            pos + self.skipped
+        } else {
+            pos
+        };
         let read = file
             .read_handle(&self.log.shared)
             .and_then(|handle| {
                 self.log
                     .segments()
-                    .verify_evicted(file, pos..pos + in_file as u64)?;
+                    .verify_evicted(file, from..from + in_file as u64)?;
                 let context = Error::io(format!("reading {}", file.name()));
-                handle.file.read_at(pos, &mut bytes).map_err(context)
+                handle.file.read_at(from, &mut bytes).map_err(context)
             })
             .inspect_err(|error| {
                 if error.is_read_error() {
@@ -261,7 +283,13 @@ fn pin(log: &RaftLog, index: u64, uses_footer: bool) -> Result<Option<Pinned>> {
         .take_while(|end| start > 0 && end.next_offset <= start)
         .count();
     let chosen = files[first..=last].to_vec();
-    if chosen.iter().any(|f| !f.damage().is_empty()) {
+    let intact_from = log
+        .intact_from(&chosen[0])
+        .filter(|from| from.index < ends[first].index);
+    if chosen[usize::from(intact_from.is_some())..]
+        .iter()
+        .any(|f| !f.damage().is_empty())
+    {
         return Ok(None);
     }
     let Some(hold) = state.pins.add(&log.shared, &chosen) else {
@@ -269,6 +297,7 @@ fn pin(log: &RaftLog, index: u64, uses_footer: bool) -> Result<Option<Pinned>> {
     };
     Ok(Some(Pinned {
         files: chosen,
+        intact_from,
         ends: ends[first..=last].to_vec(),
         compaction: log.compaction(),
         tier,

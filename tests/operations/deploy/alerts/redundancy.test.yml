@@ -69,6 +69,22 @@ tests:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m, exp_samples: []}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 14m, exp_samples: []}
 
+  # ── NoRoomToRepair: 15 m ──
+  - name: one of two clusters lacks the room for a repair
+    interval: 30s
+    input_series:
+      - series: up{job="timberline", instance="b1"}
+        values: 1x60
+      - series: timberline_repair_space_missing_bytes{cluster="c", instance="b1"}
+        values: 0x1 1x60
+      - series: timberline_repair_space_missing_bytes{cluster="d", instance="b2"}
+        values: 0x60
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 930s, exp_samples: []}
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 16m
+        exp_samples: [{labels: '{alertname="TimberlineNoRoomToRepair", severity="warning"}', value: 1}]
+
   # ── ClockOff: 5 s for 2 m ──
   - name: one clock is behind, another hardly ahead
     interval: 30s

@@ -57,7 +57,8 @@ function headline(data) {
       /restore point|the store/.test(text) && [" ", h("a", { href: "#/backup" }, "Open the Backup page")]))),
     h("p", { id: "survives", class: health.survives ? "yes" : "no" },
       "Survives the loss of any one rack: ", h("b", null, health.survives ? "yes" : "no"),
-      why.length > 0 && h("span", { class: "quiet" }, ` — ${why.join("; ")}`)));
+      why.length > 0 && h("span", { class: "quiet" }, ` — ${why.join("; ")}`)),
+    h("p", { id: "room" }, "Room to repair the loss of any broker: ", h("b", null, health.room_to_repair)));
 }
 
 function disk(broker) {

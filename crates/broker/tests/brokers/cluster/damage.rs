@@ -362,3 +362,63 @@ async fn vote_from_a_restored_live_snapshot_does_not_lose_acknowledged_records()
     assert_eq!(cluster.read("t", 0).await, all);
     cluster.in_sync("t", 3).await;
 }
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_move_waits_for_damage_on_all_replicas_until_it_is_trimmed() {
+    use timberline_client::{Client, ClientOptions, TrimTarget};
+
+    let mut cluster = Cluster::start(3).await;
+    let topic = cluster.topic("t", 1, 3).await;
+    put_some(&cluster, 0..RECORDS).await;
+    for member in cluster.members.values_mut() {
+        let file = segments(&member.disk, &topic, 0).pop().unwrap();
+        let find = || {
+            member
+                .disk
+                .raw(&file)
+                .unwrap()
+                .windows(4)
+                .position(|bytes| bytes == b"10-x")
+        };
+        let at = until("the record", async || find()).await;
+        member.stop().await;
+        member
+            .disk
+            .overwrite_outside(&file, at as u64, b"?")
+            .unwrap();
+    }
+    cluster.start_all().await;
+    cluster.join(4).await;
+    let options = ClientOptions::default().bootstrap(cluster.addresses());
+    let admin = Client::connect(options).await.unwrap().admin();
+    let moving = admin
+        .move_partition("t", 0, &[4, 2, 3], false)
+        .await
+        .unwrap()
+        .unwrap();
+    until("the reason", async || {
+        let message = admin.operation(&moving.operation_id).await.ok()?.message;
+        message.contains("damaged").then_some(())
+    })
+    .await;
+    let damaged = [TrimTarget {
+        partition: 0,
+        before_offset: Some(11),
+    }];
+    admin.trim("t", &damaged, false).await.unwrap();
+    let read = until("the records on the new broker", async || {
+        let request = FetchOnceRequest {
+            topic: Some(by_name("t")),
+            offset: 11,
+            ..Default::default()
+        };
+        (cluster.leader("t", 0).await.leader_id == Some(4)).then_some(())?;
+        cluster.at(4).consumer().fetch_once(request).await.ok()
+    });
+    let read = read.await.into_inner().records.into_iter();
+    assert_eq!(
+        Vec::from_iter(read.map(|record| record.value.unwrap())),
+        Vec::from_iter((11..RECORDS).map(value))
+    );
+}

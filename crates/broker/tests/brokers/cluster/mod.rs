@@ -22,6 +22,7 @@ mod metrics;
 mod operations;
 mod queues;
 mod rejections;
+mod space;
 mod stale_metadata;
 mod tiering;
 mod transactions;

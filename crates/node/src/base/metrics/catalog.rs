@@ -102,6 +102,8 @@ metrics! {
         "Partitions with more replicas in one rack than necessary. Reported by the controller.";
     RACK_LOSS_SURVIVABLE: Gauge "timberline_rack_loss_survivable" [] Broker ("1")
         "1 if every partition would keep a majority after the loss of any one rack, otherwise 0. Reported by the controller.";
+    REPAIR_SPACE_MISSING: Gauge "timberline_repair_space_missing_bytes" [] Broker ("1")
+        "Size of the replicas that would fit nowhere after the loss of one broker, for the worst such loss. Replicas for which the rack rules allow no other broker do not count. Reported by the controller.";
     CONTROLLER: Gauge "timberline_active_controller" [] Broker ("1")
         "1 if this broker leads the metadata log, otherwise 0; the sum over a cluster is 1.";
     BROKERS: Gauge "timberline_cluster_brokers" [] Broker ("1")

@@ -3,6 +3,7 @@
 //!
 //! `freshness` tracks whether the local metadata is current, `connections` tracks which brokers are
 //! connected, `disks` tracks whose disks have failed, and `gossip` sends this state to peers.
+//! `space` holds what is known of free space, and `stability` counts this broker's lost leaderships.
 //!
 //! **Invariants.** Of two claims to a partition's leadership, the higher term wins. This state is
 //! never persisted.
@@ -11,6 +12,8 @@ mod connections;
 mod disks;
 mod freshness;
 mod gossip;
+pub(crate) mod space;
+mod stability;
 #[cfg(test)]
 mod tests;
 
@@ -75,6 +78,8 @@ pub(crate) struct Topology {
     events: Arc<Events>,
     freshness: MetadataFreshness,
     disks: disks::Disks,
+    pub(crate) space: space::Space,
+    pub(crate) stability: Mutex<stability::Stability>,
     /// The broker is stopping and accepts no new leadership.
     leaving: AtomicBool,
 }
@@ -95,6 +100,8 @@ impl Topology {
             events: Arc::default(),
             freshness: MetadataFreshness::default(),
             disks: disks::Disks::default(),
+            space: space::Space::default(),
+            stability: Mutex::default(),
             leaving: AtomicBool::new(false),
         })
     }

@@ -119,6 +119,17 @@ impl Host for ShardContext {
         hosted.partition.is_loading()
     }
 
+    fn full_brokers(&self) -> Vec<i32> {
+        self.topology.full_peers()
+    }
+
+    fn deposed(&mut self) {
+        self.topology
+            .stability
+            .lock()
+            .record_loss(std::time::Instant::now());
+    }
+
     fn appended(&mut self, waiter: &mut Waiter) {
         if let Waiter::Ticket(ticket) = waiter {
             ticket.trace_mut().appended();

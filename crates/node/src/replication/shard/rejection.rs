@@ -24,6 +24,7 @@ pub(super) fn rejection_error(
         Rejection::Early { rejected_locally } => {
             api_errors::earlier_batch_missing(rejected_locally)
         }
+        Rejection::DiskFull(brokers) => api_errors::disks_full(&brokers),
         Rejection::Loading => api_errors::loading(),
         Rejection::TimeUnknown => api_errors::time_unknown(),
         Rejection::RoomUnknown => api_errors::room_unknown(),

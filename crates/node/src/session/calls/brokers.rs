@@ -243,6 +243,7 @@ fn health(node: &Node, table: &Table) -> v1::ClusterInfoResponse {
         rack_loss_survivable: fragile.is_empty(),
         fragile: fragile.into_iter().map(reported).collect(),
         unconnected: cut.map(unconnected).collect(),
+        repair_room: node.topology.space.summary().repair_room,
         clocks_off: node.clock.skewed_brokers(node.topology.me()),
         protocol: versions.map_or(0, |versions| versions.common),
         protocol_newest: versions.map_or(0, |versions| versions.newest),

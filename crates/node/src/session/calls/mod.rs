@@ -22,6 +22,7 @@ pub(super) mod groups;
 mod offsets;
 mod operations;
 mod partitions;
+mod placement;
 pub(super) mod produce_once;
 pub(super) mod queues;
 mod registry;
@@ -180,7 +181,9 @@ calls! {
     // Replicas and leaderships.
     "MovePartition" change Audited Alter Cluster, v1::MovePartitionRequest => v1::MovePartitionResponse, partitions::move_partition;
     "ForceRecoverPartition" change Audited Alter Cluster, v1::ForceRecoverPartitionRequest => v1::ForceRecoverPartitionResponse, partitions::force_recover;
-    "Balance" change Audited Alter Cluster, v1::BalanceRequest => v1::BalanceResponse, partitions::balance;
+    "Balance" change Audited Alter Cluster, v1::BalanceRequest => v1::BalanceResponse, placement::balance;
+    "SetContinuousBalancing" change Audited Alter Cluster, v1::SetContinuousBalancingRequest => v1::SetContinuousBalancingResponse, placement::set_continuous_balancing;
+    "SetReplicationFactor" change Audited Alter Cluster, v1::SetReplicationFactorRequest => v1::SetReplicationFactorResponse, placement::set_replication_factor;
     "ListReassignments" local Reads Describe Cluster, v1::ListReassignmentsRequest => v1::ListReassignmentsResponse, partitions::list_reassignments;
     "TransferLeader" local Audited Alter Cluster, v1::TransferLeaderRequest => v1::TransferLeaderResponse, partitions::transfer_leader;
     "ElectPreferred" local Audited Alter Cluster, v1::ElectPreferredRequest => v1::ElectPreferredResponse, partitions::elect_preferred;

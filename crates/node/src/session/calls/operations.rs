@@ -69,13 +69,14 @@ pub(super) fn describe_by_id(node: &Node, id: Uuid) -> Option<v1::Operation> {
 }
 
 fn describe_operation(topology: &Topology, table: &Table, operation: &Operation) -> v1::Operation {
+    let mut summary = topology.space.summary();
     // A finished operation has no remaining work, regardless of current leadership.
     let left = if operation.ended.is_some() {
         0
     } else {
         let leaders = leaders(table, topology);
-        let live = topology.usable_brokers();
-        plan::remaining(table, operation, &leaders, &live) as u64
+        let planned = summary.balance_remaining.unwrap_or(operation.total);
+        plan::remaining(table, operation, &leaders, planned as usize) as u64
     };
     let ended = operation.ended.as_ref();
     let total = operation.total;
@@ -99,7 +100,10 @@ fn describe_operation(topology: &Topology, table: &Table, operation: &Operation)
         ended_at_ms: ended.map(|ended| ended.at_ms),
         done: i64::try_from(done).unwrap_or(i64::MAX),
         total: i64::try_from(total).unwrap_or(i64::MAX),
-        message: ended.map(|ended| ended.message.clone()).unwrap_or_default(),
+        message: ended
+            .map(|ended| ended.message.clone())
+            .or_else(|| summary.obstacles.remove(&operation.id.to_string()))
+            .unwrap_or_default(),
     }
 }
 

@@ -11,12 +11,13 @@ use uuid::Uuid;
 
 use super::brokers::name_of;
 use super::operations;
+use crate::cluster::space::survey;
 use crate::cluster::survivor;
 use crate::session::Session;
 use timberline_state::metadata::leaders::{self, LeaderMove};
 use timberline_state::metadata::leadership::leaders;
+use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{Partition, Replica, Table, Topic, id_bytes};
-use timberline_state::metadata::{moves, plan};
 
 /// How long to wait for the recovered partition to elect a leader.
 const RECOVERY_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,6 +27,7 @@ pub(super) async fn move_partition(
     request: v1::MovePartitionRequest,
 ) -> Result<v1::MovePartitionResponse, ApiError> {
     let node = &session.node;
+    let usage = survey::recent(&node.replicas).await;
     let plan = |table: &Table| {
         let topic = plan::resolve(table, request.topic.as_ref())?;
         let change = plan::MovePartition {
@@ -35,7 +37,8 @@ pub(super) async fn move_partition(
             operation: Uuid::new_v4(),
             now_ms: node.clock.now_ms(),
         };
-        plan::move_partition(table, &change)
+        let command = plan::move_partition(table, &change)?;
+        plan::check_room(table, &usage, &change).map(|()| command)
     };
     if request.validate_only {
         node.metadata.check_only(plan)?;
@@ -155,43 +158,6 @@ pub(super) async fn elect_preferred(
         });
     }
     Ok(v1::ElectPreferredResponse { moves })
-}
-
-pub(super) async fn balance(
-    session: &Session,
-    request: v1::BalanceRequest,
-) -> Result<v1::BalanceResponse, ApiError> {
-    let node = &session.node;
-    let live = node.topology.usable_brokers();
-    let (moves, orders) = {
-        let table = node.metadata.table();
-        let orders = leaders::balance_preferred(&table).len();
-        let planned = moves::balance(&table, &live);
-        let reported = planned.iter().map(|entry| v1::ReplicaMove {
-            topic_id: id_bytes(entry.topic),
-            topic: name_of(&table, entry.topic),
-            partition: entry.partition,
-            from: entry.from,
-            to: entry.to,
-        });
-        (reported.collect::<Vec<v1::ReplicaMove>>(), orders)
-    };
-    let total = moves.len() + orders;
-    if request.validate_only || total == 0 {
-        return Ok(v1::BalanceResponse {
-            operation: None,
-            moves,
-        });
-    }
-    let plan = |_: &Table| {
-        let now = node.clock.now_ms();
-        Ok(plan::begin_balance(total, Uuid::new_v4(), now))
-    };
-    let operation = node.metadata.change(&request.request_id, plan).await?;
-    Ok(v1::BalanceResponse {
-        operation: operations::describe_by_id(node, operation),
-        moves,
-    })
 }
 
 pub(super) async fn force_recover(

@@ -59,7 +59,11 @@ async fn create_at(
     }
     session.allow_delivery(Resource::Topic(&request.name), request.config.get(TARGET))?;
     let keeps = needs_retention_level(node, request.config.iter())?;
-    let live = node.topology.usable_brokers();
+    let factor = usize::try_from(request.replication_factor)
+        .ok()
+        .filter(|factor| *factor > 0);
+    let (usage, live) = (node.topology.usage(), node.topology.usable_brokers());
+    let live = usage.for_new_partitions(&node.metadata.table(), live, factor.unwrap_or(3));
     let new = NewTopic {
         name: &request.name,
         partitions: request.partitions,
@@ -125,10 +129,11 @@ async fn grow_at(
     assignments: &[pb::ReplicaAssignment],
 ) -> Result<v1::AddPartitionsResponse, ApiError> {
     let node = &session.node;
-    let live = node.topology.usable_brokers();
+    let (usage, live) = (node.topology.usage(), node.topology.usable_brokers());
     let plan = |table: &_| {
         let topic = plan::resolve(table, request.topic.as_ref())?;
         let bounds = &node.metadata.bounds;
+        let live = usage.for_new_partitions(table, live.clone(), topic.min_replica_count());
         plan::add_partitions(table, topic, request.total, assignments, &live, bounds)
     };
     if request.validate_only {

@@ -5,6 +5,7 @@ mod access;
 mod backup;
 mod brokers;
 mod delays;
+mod factor;
 mod operations;
 mod partitions;
 mod queues;
@@ -34,10 +35,11 @@ pub use brokers::{
     raise_feature_level, register_broker, remove_broker, undrain,
 };
 pub use delays::{delay_topic_of, delay_topics_of, delivery_target};
-pub use operations::{cancel, finish_completed, known_operation, remaining};
+pub use factor::{NewFactor, check_placement_level, remove_replicas, set_replication_factor};
+pub use operations::{cancel, fail_move, finish_completed, known_operation, remaining};
 pub use partitions::{
-    MovePartition, begin_balance, finish_reassign, grow, move_partition, new_leader, prefer,
-    remove_tombstones, replace, roll_back,
+    MovePartition, begin_balance, check_room, discard, finish_reassign, grow, move_partition,
+    new_leader, prefer, remove_tombstones, replace, roll_back,
 };
 pub use registry::{check_registry_level, create_registry, registry_topic, set_registry_role};
 pub use timberline_proto::levels::*;
@@ -205,7 +207,8 @@ fn check_partitions(
 }
 
 /// Places `count` partitions, numbered from `first`, on live, active brokers. If there are too few,
-/// drained or offline brokers are used, which may delay the first election.
+/// drained or offline brokers are used, which may delay the first election. Brokers that an unclean
+/// recovery has abandoned are never used; the partitions grow when those are replaced.
 fn place(
     table: &Table,
     live: &BTreeSet<i32>,
@@ -221,13 +224,17 @@ fn place(
         |broker, _| broker.is_active(),
         |broker, _| broker.stays(),
     ];
+    let exists = |broker: &Broker| !table.generation().is_abandoned(broker.directory);
     let fits = choices.into_iter().find(|fits| {
         let brokers = table.brokers().iter();
-        let fitting = brokers.filter(|(id, broker)| fits(broker, live.contains(id)));
+        let fitting =
+            brokers.filter(|(id, broker)| exists(broker) && fits(broker, live.contains(id)));
         fitting.count() >= factor
     });
     let fits = fits.unwrap_or(|broker, _| broker.stays());
-    let mut placement = Placement::of(table, |id, broker| fits(broker, live.contains(&id)));
+    let mut placement = Placement::of(table, |id, broker| {
+        exists(broker) && fits(broker, live.contains(&id))
+    });
     let leads = |id: &i32| table.brokers().get(id).is_some_and(Broker::is_active);
     let mut next_replica = table.next_replica_id();
     (first..first + count)
@@ -276,7 +283,12 @@ fn assign(
             return Err(ApiError::invalid("assignments", message));
         }
         for id in &assignment.brokers {
-            if !known_broker(table, *id)?.stays() {
+            let broker = known_broker(table, *id)?;
+            if table.generation().is_abandoned(broker.directory) {
+                let message = format!("broker {id} is lost and has not been replaced");
+                return Err(ApiError::new(Reason::BrokerState, message).with("broker_id", id));
+            }
+            if !broker.stays() {
                 let message =
                     format!("broker {id} is being decommissioned and cannot receive new replicas");
                 return Err(ApiError::new(Reason::BrokerState, message).with("broker_id", id));
@@ -589,6 +601,6 @@ pub fn alter_config(
         topic_id: id_bytes(topic.id),
         set,
         unset,
-        retired_schema_id: 0,
+        ..Default::default()
     }))
 }

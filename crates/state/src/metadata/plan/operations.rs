@@ -6,8 +6,8 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 use uuid::Uuid;
 
+use crate::metadata::leaders;
 use crate::metadata::table::{Operation, OperationKind, OperationResult, Table, id_bytes};
-use crate::metadata::{leaders, moves};
 
 /// The operation with this ID.
 ///
@@ -23,12 +23,12 @@ pub fn known_operation(table: &Table, id: Uuid) -> Result<&Operation, ApiError> 
     })
 }
 
-/// The remaining units of work of an open operation.
+/// The remaining units of work of an open operation. Balancing has `planned_moves` yet to begin.
 pub fn remaining(
     table: &Table,
     operation: &Operation,
     led: &HashMap<(Uuid, i32), i32>,
-    live: &BTreeSet<i32>,
+    planned_moves: usize,
 ) -> usize {
     if operation.ended.is_some() {
         return 0;
@@ -38,8 +38,7 @@ pub fn remaining(
         OperationKind::Drain => led.values().filter(|leader| **leader == broker).count(),
         OperationKind::Decommission => table.replicas_on(broker),
         OperationKind::Balance => {
-            let moves = moves::balance(table, live).len();
-            table.changes_of(operation.id) + moves + leaders::balance_preferred(table).len()
+            table.changes_of(operation.id) + planned_moves + leaders::balance_preferred(table).len()
         }
         OperationKind::Move | OperationKind::Unspecified => table.changes_of(operation.id),
     }
@@ -50,7 +49,7 @@ pub fn remaining(
 pub fn finish_completed(
     table: &Table,
     led: &HashMap<(Uuid, i32), i32>,
-    live: &BTreeSet<i32>,
+    is_balanced: bool,
     voters: &BTreeSet<i32>,
     now_ms: i64,
 ) -> Vec<Command> {
@@ -59,8 +58,9 @@ pub fn finish_completed(
         operation.kind == OperationKind::Decommission
             && operation.broker.is_some_and(|id| voters.contains(&id))
     };
-    let done =
-        open.filter(|operation| remaining(table, operation, led, live) == 0 && !votes(operation));
+    let done = open.filter(|operation| {
+        remaining(table, operation, led, usize::from(!is_balanced)) == 0 && !votes(operation)
+    });
     let ends = done.map(|operation| {
         // A move normally ends with its reassignment, unless the topic was deleted.
         let topic_deleted =
@@ -73,6 +73,25 @@ pub fn finish_completed(
         finish(operation.id, result, message, now_ms)
     });
     ends.collect()
+}
+
+/// The command that fails an operator's move of this partition, if there is one.
+pub fn fail_move(
+    table: &Table,
+    partition: (Uuid, i32),
+    message: &str,
+    now_ms: i64,
+) -> Option<Command> {
+    let operation = table
+        .operations()
+        .open()
+        .find(|one| one.partition == Some(partition))?;
+    Some(finish(
+        operation.id,
+        OperationResult::Failed,
+        message,
+        now_ms,
+    ))
 }
 
 fn topic_is_deleted(table: &Table, operation: &Operation) -> bool {

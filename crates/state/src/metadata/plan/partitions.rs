@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::health::show_bytes;
 use timberline_proto::internal::metadata_command::Command;
 use timberline_proto::internal::{self as pb};
 use uuid::Uuid;
@@ -12,6 +13,7 @@ use super::known_broker;
 use crate::metadata::growth::Growth;
 use crate::metadata::moves::Move;
 use crate::metadata::placement::Placement;
+use crate::metadata::space::{Limit, Room, Usage};
 use crate::metadata::table::{
     Broker, Operation, OperationKind, Partition, Replica, Table, Topic, id_bytes, operation_to,
 };
@@ -57,7 +59,7 @@ pub(super) fn in_flight(topic: &Topic, number: i32) -> ApiError {
     .with("partition", number)
 }
 
-fn command(
+pub(super) fn command(
     topic: Uuid,
     partition: i32,
     target: &[Replica],
@@ -81,8 +83,7 @@ fn command(
 }
 
 /// The command that reassigns a partition or changes its preferred leader. Replicas on retained
-/// brokers are kept. The count may grow, but not fall below the topic's original replication
-/// factor.
+/// brokers are kept. The count may grow, but not fall below the topic's replication factor.
 ///
 /// # Errors
 /// `UNKNOWN_PARTITION`, `UNKNOWN_BROKER`, `REASSIGNMENT_IN_PROGRESS`, `INVALID_REPLICATION_FACTOR`;
@@ -124,6 +125,38 @@ pub fn move_partition(table: &Table, request: &MovePartition<'_>) -> Result<Comm
     Ok(command(topic.id, number, &target, None, Some(&started)))
 }
 
+/// Checks that the brokers that would receive a replica have room for it.
+///
+/// # Errors
+/// `UNKNOWN_PARTITION`, `BROKER_STATE`.
+pub fn check_room(
+    table: &Table,
+    usage: &Usage,
+    request: &MovePartition<'_>,
+) -> Result<(), ApiError> {
+    let partition = known_partition(request.topic, request.partition)?;
+    let (room, bytes) = (
+        Room::of(table, usage),
+        usage.load(request.topic.id, request.partition).bytes,
+    );
+    let is_new =
+        |id: &&i32| partition.hosted_on(**id).next().is_none() && usage.disks.contains_key(id);
+    let Some(id) = request
+        .brokers
+        .iter()
+        .filter(is_new)
+        .find(|id| !room.fits(**id, bytes, Limit::Margin))
+    else {
+        return Ok(());
+    };
+    let missing = show_bytes((bytes as i64).abs_diff(room.available(*id, Limit::Margin)));
+    let message = format!(
+        "broker {id} has no room for the replica of {}: it needs {missing} more free space",
+        show_bytes(bytes)
+    );
+    Err(ApiError::new(Reason::BrokerState, message).with("broker_id", id))
+}
+
 fn check_brokers(
     table: &Table,
     topic: &Topic,
@@ -151,7 +184,8 @@ fn check_brokers(
             return Err(ApiError::invalid("brokers", twice));
         }
         let broker = known_broker(table, id)?;
-        if !broker.is_active() && partition.hosted_on(id).next().is_none() {
+        let is_abandoned = table.generation().is_abandoned(broker.directory);
+        if (!broker.is_active() || is_abandoned) && partition.hosted_on(id).next().is_none() {
             let message = format!("broker {id} is not active and cannot receive new replicas");
             return Err(ApiError::new(Reason::BrokerState, message).with("broker_id", id));
         }
@@ -211,6 +245,15 @@ pub fn grow(table: &Table, growth: &Growth) -> Option<Command> {
     let distinct: HashSet<i32> = target.iter().map(|replica| replica.broker).collect();
     let fits = distinct.len() == target.len();
     fits.then(|| command(topic.id, growth.partition, &target, None, None))
+}
+
+/// The command that removes a replica without a replacement, or `None` if the plan is obsolete.
+pub fn discard(table: &Table, topic: Uuid, number: i32, replica: u64) -> Option<Command> {
+    let partition = table.topic(topic)?.partition(number)?;
+    let mut target = partition.replicas.to_vec();
+    target.remove(target.iter().position(|one| one.id == replica)?);
+    let is_current = partition.reassign.is_none() && target.iter().all(|one| !one.lost);
+    is_current.then(|| command(topic, number, &target, None, None))
 }
 
 /// The target replica IDs, which identify a reassignment in progress.

@@ -420,6 +420,19 @@ mod tests {
     }
 
     #[test]
+    fn the_first_format_of_placement_settings_opens() {
+        let fixture = include_str!("../../../tests/fixtures/placement-v1/metadata.hex");
+        let (mut table, mut seen) = (Table::default(), Vec::new());
+        for (index, line) in (1..).zip(fixture.lines().skip(1)) {
+            table.apply(index, &decode(line)).unwrap();
+            let factor = table.topic_named("t").unwrap().replication_factor;
+            seen.push((table.balances_continuously(), factor));
+            assert_eq!(Table::from_snapshot(&table.snapshot()).unwrap(), table);
+        }
+        assert_eq!(seen, [(true, 0), (true, 5), (false, 5)]);
+    }
+
+    #[test]
     fn the_first_format_of_the_store_identity_opens() {
         let fixture = include_str!("../../../tests/fixtures/store-v1/metadata.hex");
         let (mut table, mut seen) = (Table::default(), Vec::new());

@@ -89,6 +89,7 @@ pub struct Table {
     next_producer_id: i64,
     next_replica_id: u64,
     retired_schema_id: i32,
+    continuous_balancing: bool,
     requests: Requests,
     /// Replicas to delete, with their brokers.
     tombstones: BTreeMap<u64, i32>,
@@ -261,6 +262,11 @@ impl Table {
         self.retired_schema_id
     }
 
+    /// Whether the controller balances replicas without being asked.
+    pub fn balances_continuously(&self) -> bool {
+        self.continuous_balancing
+    }
+
     /// The next unused replica ID. ID 0 belongs to the metadata group.
     pub fn next_replica_id(&self) -> u64 {
         self.next_replica_id.max(1)
@@ -430,6 +436,10 @@ impl Table {
             }
             Command::UpdatePoints(update) => {
                 self.update_points(update);
+                nothing
+            }
+            Command::SetContinuousBalancing(enabled) => {
+                self.continuous_balancing = *enabled;
                 nothing
             }
             Command::SetStore(store) => {

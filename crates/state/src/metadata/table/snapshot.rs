@@ -64,6 +64,7 @@ impl Table {
             group_configs: self.group_configs_to(),
             store_id: self.store_id.clone(),
             retired_schema_id: self.retired_schema_id,
+            continuous_balancing: self.continuous_balancing,
         }
     }
 
@@ -90,6 +91,7 @@ impl Table {
             backup: Arc::new(Catalog(snapshot.backup.clone().unwrap_or_default())),
             store_id: snapshot.store_id.clone(),
             retired_schema_id: snapshot.retired_schema_id,
+            continuous_balancing: snapshot.continuous_balancing,
             ..Table::default()
         };
         for grant in &snapshot.epochs {

@@ -145,8 +145,8 @@ impl Topic {
         self.partitions.get(usize::try_from(number).ok()?)
     }
 
-    /// The minimum number of replicas per partition: the initial replication factor, or more if
-    /// replicas were added.
+    /// The minimum number of replicas per partition: the replication factor, or more if replicas
+    /// were added.
     pub fn min_replica_count(&self) -> usize {
         let partitions = self.partitions.iter();
         let min = partitions.map(|partition| partition.target().len()).min();

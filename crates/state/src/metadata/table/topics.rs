@@ -126,6 +126,9 @@ impl Table {
         let topic = self.topics.get_mut(&id).ok_or(Rejected::UnknownTopic)?;
         let changed = Arc::make_mut(topic);
         self.retired_schema_id = self.retired_schema_id.max(alter.retired_schema_id);
+        if alter.replication_factor > 0 {
+            changed.replication_factor = alter.replication_factor;
+        }
         changed.config.extend(alter.set.clone());
         for key in &alter.unset {
             changed.config.remove(key);

@@ -8,6 +8,7 @@ use uuid::Uuid;
 use super::bounds;
 use crate::metadata::moves::{self, Move, View};
 use crate::metadata::plan::{self, NewTopic};
+use crate::metadata::space::Usage;
 use crate::metadata::table::{BrokerState, Effect, Partition, Rejected, Table, id_bytes};
 
 pub(super) struct Cluster {
@@ -128,6 +129,7 @@ impl Cluster {
 pub(super) struct Liveness {
     pub(super) live: BTreeSet<i32>,
     pub(super) gone: BTreeSet<i32>,
+    pub(super) usage: Usage,
 }
 
 impl Liveness {
@@ -135,6 +137,7 @@ impl Liveness {
         View {
             live: &self.live,
             gone: &self.gone,
+            usage: &self.usage,
         }
     }
 
@@ -149,7 +152,7 @@ impl Cluster {
     pub(super) fn all_live(&self) -> Liveness {
         Liveness {
             live: self.table.brokers().keys().copied().collect(),
-            gone: BTreeSet::new(),
+            ..Liveness::default()
         }
     }
 
@@ -158,8 +161,6 @@ impl Cluster {
         for planned in moves {
             let command = plan::replace(&self.table, planned, None).expect("the move fits");
             self.apply(command).unwrap();
-        }
-        for planned in moves {
             self.finish(planned.topic, planned.partition).unwrap();
         }
     }
@@ -168,7 +169,7 @@ impl Cluster {
     pub(super) fn due(&self, liveness: &Liveness) -> Vec<Move> {
         moves::admit(
             &self.table,
-            &moves::repair_moves(&self.table, liveness.view()),
+            &moves::repairs(&self.table, liveness.view()).moves,
         )
     }
 

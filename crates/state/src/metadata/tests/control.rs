@@ -6,6 +6,7 @@ use uuid::Uuid;
 
 use super::cluster::{Cluster, Liveness};
 use super::placement::{cluster, width};
+use crate::metadata::balance::balance;
 use crate::metadata::control::{Action, SoftState, actions, transfers};
 use crate::metadata::moves;
 use crate::metadata::placement::Placement;
@@ -24,6 +25,7 @@ fn settle(c: &mut Cluster, liveness: &Liveness, leaders: &mut HashMap<(Uuid, i32
             leaders,
             in_sync: &everyone,
             voters: &BTreeSet::new(),
+            may_balance: true,
         };
         let due = actions(&c.table, &soft, 50);
         let handed = transfers(&c.table, &soft);
@@ -86,7 +88,7 @@ fn three_brokers_become_five_and_three_again() {
     settle(&mut c, &all, &mut leaders);
     assert_eq!(c.table.replicas_on(4), 0, "levelling is asked for");
 
-    let planned = moves::balance(&c.table, &all.live).len();
+    let planned = balance(&c.table, &all.live, &Default::default()).len();
     c.apply(plan::begin_balance(planned, Uuid::from_u128(1), 1))
         .unwrap();
     settle(&mut c, &all, &mut leaders);
@@ -121,7 +123,7 @@ fn a_drain_ends_when_nothing_is_led() {
     c.apply(drain).unwrap();
     let all = c.all_live();
     let operation = c.table.operations().open().next().unwrap();
-    assert_eq!(plan::remaining(&c.table, operation, &leaders, &all.live), 3);
+    assert_eq!(plan::remaining(&c.table, operation, &leaders, 0), 3);
     settle(&mut c, &all, &mut leaders);
     assert_eq!(result(&c, 1), Some(OperationResult::Done));
     assert!(leaders.values().all(|leader| *leader != 2));
@@ -141,7 +143,7 @@ fn a_cancelled_decommission_leaves_the_broker_active() {
     assert_eq!(result(&c, 1), Some(OperationResult::Superseded));
     assert!(plan::cancel(&c.table, id, 3).is_err());
     let all = c.all_live();
-    assert_eq!(moves::repair_moves(&c.table, all.view()), []);
+    assert_eq!(moves::repairs(&c.table, all.view()).moves, []);
 }
 
 #[test]
@@ -162,10 +164,9 @@ fn a_decommission_does_not_end_while_its_broker_votes_on_metadata() {
     let mut c = cluster(&[1, 1, 1]);
     let leave = plan::begin_decommission(&c.table, 2, Uuid::from_u128(1), 1).unwrap();
     c.apply(leave).unwrap();
-    let all = c.all_live();
     let ends = |voters: &[i32]| {
         let voters = voters.iter().copied().collect();
-        plan::finish_completed(&c.table, &HashMap::new(), &all.live, &voters, 2).len()
+        plan::finish_completed(&c.table, &HashMap::new(), true, &voters, 2).len()
     };
     assert_eq!(ends(&[1, 2, 3]), 0);
     assert_eq!(ends(&[1, 3]), 1);

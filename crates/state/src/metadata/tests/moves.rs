@@ -8,6 +8,7 @@ use uuid::Uuid;
 use super::bounds;
 use super::cluster::Cluster;
 use super::placement::{cluster, spreads, width};
+use crate::metadata::balance::balance;
 use crate::metadata::moves::{self, MOVES_MAX, MOVES_PER_BROKER_MAX, MoveReason};
 use crate::metadata::placement::{Placement, majority};
 use crate::metadata::plan;
@@ -38,8 +39,8 @@ proptest! {
         let hosted = c.table.replicas_on(leaver);
         c.set_state(leaver, BrokerState::Decommissioning);
         let all = c.all_live();
-        let plan = moves::repair_moves(&c.table, all.view());
-        prop_assert_eq!(&plan, &moves::repair_moves(&c.table, all.view()));
+        let plan = moves::repairs(&c.table, all.view()).moves;
+        prop_assert_eq!(&plan, &moves::repairs(&c.table, all.view()).moves);
         let moves = c.heal(&all);
         prop_assert_eq!(c.table.replicas_on(leaver), 0);
         prop_assert_eq!(moves.len(), hosted);
@@ -63,7 +64,7 @@ proptest! {
         c.register(new, "r0", 1);
         let live: BTreeSet<i32> = (1..=new).collect();
         prop_assert_eq!(c.heal(&c.all_live()), vec![]);
-        let plan = moves::balance(&c.table, &live);
+        let plan = balance(&c.table, &live, &Default::default());
         let total = partitions as usize * racks.min(3);
         let share = total.div_ceil(new as usize);
         let others = plan.iter().filter(|one| one.to != new).count();
@@ -72,7 +73,7 @@ proptest! {
         // move through another broker.
         prop_assert!(others <= if racks > 3 { share } else { 0 }, "{plan:?}");
         c.carry_out(&plan);
-        prop_assert_eq!(moves::balance(&c.table, &live), vec![]);
+        prop_assert_eq!(balance(&c.table, &live, &Default::default()), vec![]);
         if racks >= 3 {
             check_racks(&c);
         }
@@ -142,9 +143,9 @@ fn repair_pauses_while_a_whole_rack_is_offline() {
     c.topic("t", 12, 3);
     let mut all = c.all_live();
     all.kill(1);
-    assert!(!moves::repair_moves(&c.table, all.view()).is_empty());
+    assert!(!moves::repairs(&c.table, all.view()).moves.is_empty());
     all.kill(2);
-    assert_eq!(moves::repair_moves(&c.table, all.view()), []);
+    assert_eq!(moves::repairs(&c.table, all.view()).moves, []);
     // Once the operator decommissions the rack's brokers, repairs no longer wait for the rack.
     c.set_state(1, BrokerState::Decommissioning);
     c.set_state(2, BrokerState::Decommissioning);
@@ -159,7 +160,7 @@ fn no_rack_gets_a_majority_because_another_is_gone() {
     c.topic("t", 6, 3);
     let mut all = c.all_live();
     all.kill(1);
-    assert_eq!(moves::repair_moves(&c.table, all.view()), []);
+    assert_eq!(moves::repairs(&c.table, all.view()).moves, []);
     // A fourth rack provides a valid destination.
     c.register(6, "r3", 1);
     all.live.insert(6);
@@ -174,12 +175,12 @@ fn lost_replicas_are_rebuilt_on_the_same_broker() {
     c.register(2, "r1", 2);
     let mut all = c.all_live();
     all.live.remove(&2);
-    assert_eq!(moves::repair_moves(&c.table, all.view()), []);
+    assert_eq!(moves::repairs(&c.table, all.view()).moves, []);
     all.live.insert(2);
     c.set_state(2, BrokerState::Draining);
-    assert_eq!(moves::repair_moves(&c.table, all.view()), []);
+    assert_eq!(moves::repairs(&c.table, all.view()).moves, []);
     c.set_state(2, BrokerState::Active);
-    let plan = moves::repair_moves(&c.table, all.view());
+    let plan = moves::repairs(&c.table, all.view()).moves;
     assert!(plan.iter().all(|one| (one.from, one.to) == (2, 2)));
     assert_eq!(c.heal(&all).len(), 3);
     for number in 0..3 {
@@ -199,7 +200,7 @@ fn partitions_without_a_majority_are_not_moved() {
     let mut all = c.all_live();
     all.kill(a);
     all.kill(b);
-    assert_eq!(moves::repair_moves(&c.table, all.view()), []);
+    assert_eq!(moves::repairs(&c.table, all.view()).moves, []);
 }
 
 /// Kafka's tools add replicas by listing more brokers.
@@ -284,7 +285,7 @@ fn stuck_reassignments_are_rolled_back() {
     let replace = plan::replace(&c.table, &plan[0], None).unwrap();
     c.apply(replace).unwrap();
     assert_eq!(moves::stuck(&c.table, all.view()), []);
-    assert_eq!(moves::repair_moves(&c.table, all.view()), []);
+    assert_eq!(moves::repairs(&c.table, all.view()).moves, []);
     all.kill(plan[0].to);
     assert_eq!(moves::stuck(&c.table, all.view()), [(t, 0)]);
     let back = plan::roll_back(&c.table, t, 0, 1).unwrap();

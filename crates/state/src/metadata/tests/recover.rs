@@ -86,7 +86,7 @@ fn recovered_partition_regains_replicas_across_racks() {
     for lost in [old[0].broker, old[2].broker] {
         liveness.kill(lost);
     }
-    let growth = growth::growth(&c.table, &liveness.live);
+    let growth = growth::growth(&c.table, &liveness.live, &Default::default()).0;
     let [only] = &growth[..] else {
         panic!("{growth:?}");
     };
@@ -99,7 +99,10 @@ fn recovered_partition_regains_replicas_across_racks() {
     assert_eq!((partition.replicas.len(), partition.recovery), (3, None));
     assert!(partition.replicas.iter().all(|one| one.id > 3));
     assert!(c.table.tombstones().is_empty());
-    assert_eq!(growth::growth(&c.table, &liveness.live), []);
+    assert_eq!(
+        growth::growth(&c.table, &liveness.live, &Default::default()).0,
+        []
+    );
     c.check_snapshot();
 }
 
@@ -114,7 +117,10 @@ fn fewer_brokers_than_replicas_wait_for_more() {
     c.apply(recover).unwrap();
     let mut liveness = c.all_live();
     liveness.kill(old[1].broker);
-    assert_eq!(growth::growth(&c.table, &liveness.live), []);
+    assert_eq!(
+        growth::growth(&c.table, &liveness.live, &Default::default()).0,
+        []
+    );
 }
 
 #[test]

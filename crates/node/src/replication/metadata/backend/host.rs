@@ -152,6 +152,7 @@ impl Backend {
             is_delayed: config.delivery.delay_ms > 0,
             producer_expiry_ms: self.producer_expiry_ms,
             makes_space: false,
+            is_state_log: timberline_proto::internal_topics::is_state_log(&topic.name),
             reuses_files: config.reuses_segments,
         }
     }

@@ -1,0 +1,80 @@
+//! Watches the free disk space (ADR 0063, ADR 0064).
+//!
+//! - `reclaim`: frees a full follower's disk.
+//! - `survey`: collects the brokers' reports on the controller.
+//! - `assess`: derives warnings and forecasts from them.
+
+mod assess;
+pub(crate) mod reclaim;
+pub(crate) mod survey;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::base::lifecycle::Lifecycle;
+use crate::base::supervisor::propagate_panic;
+use crate::base::tasks::Task;
+use crate::base::warnings::WarningSubject;
+use crate::replication::replicas::LocalReplicas;
+
+/// The margin of free space must absorb what leaders accept within this time.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
+const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+/// A large cluster is surveyed less often, by this time for each partition, up to a limit.
+const SURVEY_INTERVAL_PER_PARTITION: Duration = Duration::from_micros(300);
+const SURVEY_INTERVAL_MAX: Duration = Duration::from_secs(20);
+
+/// Runs until aborted. Each part has its own loop, because a disk or a peer may hang.
+pub(crate) async fn run(replicas: Arc<LocalReplicas>, lifecycle: Arc<Lifecycle>, task: Task) {
+    let topology = &replicas.topology;
+    let measurements = async {
+        loop {
+            let store = replicas.store.clone();
+            propagate_panic(tokio::task::spawn_blocking(move || store.measure_space()).await);
+            let space = replicas.store.space();
+            topology.set_disk_full(topology.me(), space.free_bytes < space.margin_bytes);
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    };
+    let deletions = async {
+        loop {
+            tokio::time::sleep(RECLAIM_INTERVAL).await;
+            reclaim::run_pass(&replicas).await;
+        }
+    };
+    tokio::join!(
+        measurements,
+        deletions,
+        surveys(&replicas, &lifecycle, &task)
+    );
+}
+
+async fn surveys(replicas: &Arc<LocalReplicas>, lifecycle: &Lifecycle, task: &Task) {
+    task.reports_every(CHECK_INTERVAL);
+    let (topology, mut due) = (&replicas.topology, Instant::now());
+    loop {
+        task.works();
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let mut warning = None;
+        if !replicas.metadata.is_controller() {
+            topology.space.survey.store(Arc::default());
+        } else if Instant::now() < due && topology.usage().awaited.is_empty() {
+            continue;
+        } else {
+            survey::collect(replicas).await;
+            let partitions = replicas.metadata.table().partition_count() as u32;
+            let interval = SURVEY_INTERVAL + SURVEY_INTERVAL_PER_PARTITION * partitions;
+            due = Instant::now() + interval.min(SURVEY_INTERVAL_MAX);
+            let replicas = Arc::clone(replicas);
+            let assessed = tokio::task::spawn_blocking(move || assess::assess(&replicas));
+            if let Some((summary, text)) = propagate_panic(assessed.await) {
+                topology.space.set_summary(summary);
+                warning = text;
+            }
+        }
+        lifecycle
+            .warnings
+            .update(WarningSubject::Placement, warning);
+    }
+}

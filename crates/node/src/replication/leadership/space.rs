@@ -1,0 +1,100 @@
+//! What this broker knows of the brokers' free space. `cluster::space` keeps it current.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use timberline_proto::internal as pb;
+use timberline_state::metadata::space::Usage;
+use uuid::Uuid;
+
+use super::Topology;
+
+/// An older summary counts as unknown.
+const SUMMARY_AGE_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(crate) struct Space {
+    /// The brokers whose disks are full. Read for every batch.
+    full: ArcSwap<BTreeSet<i32>>,
+    /// Empty except on the controller.
+    pub(crate) survey: ArcSwap<Survey>,
+    /// Held while the reports are collected.
+    pub(crate) surveying: tokio::sync::Mutex<()>,
+    summary: ArcSwapOption<(Instant, pb::SpaceSummary)>,
+}
+
+/// The brokers' latest reports.
+#[derive(Default)]
+pub(crate) struct Survey {
+    pub(crate) usage: Arc<Usage>,
+    /// The data directories of the brokers that responded.
+    pub(crate) directories: BTreeMap<i32, Uuid>,
+    /// The brokers that keep stalling.
+    pub(crate) unstable: BTreeSet<i32>,
+    /// The bytes that each replica has appended as the leader.
+    pub(crate) appended: HashMap<u64, u64>,
+    /// The times of this controller's first survey and of this one.
+    pub(crate) times: Option<(Instant, Instant)>,
+}
+
+impl Space {
+    pub(crate) fn set_summary(&self, summary: pb::SpaceSummary) {
+        self.summary
+            .store(Some(Arc::new((Instant::now(), summary))));
+    }
+
+    /// The controller's latest conclusions.
+    pub(crate) fn summary(&self) -> pb::SpaceSummary {
+        let recent = self
+            .summary
+            .load_full()
+            .filter(|at| at.0.elapsed() < SUMMARY_AGE_MAX);
+        recent.map(|at| at.1.clone()).unwrap_or_default()
+    }
+}
+
+impl Topology {
+    /// Records whether a disk is full, and reports a change of the local one to the peers.
+    pub(crate) fn set_disk_full(&self, broker: i32, is_full: bool) {
+        if self.is_disk_full(broker) == is_full {
+            return;
+        }
+        self.space.full.rcu(|full| {
+            let others = full.iter().copied().filter(|id| *id != broker);
+            BTreeSet::from_iter(others.chain(is_full.then_some(broker)))
+        });
+        if broker == self.me {
+            self.report_connected();
+        }
+    }
+
+    pub(crate) fn is_disk_full(&self, broker: i32) -> bool {
+        self.space.full.load().contains(&broker)
+    }
+
+    /// The other live brokers whose disks are full.
+    pub(crate) fn full_peers(&self) -> Vec<i32> {
+        let full = self.space.full.load();
+        full.iter()
+            .copied()
+            .filter(|id| *id != self.me && self.is_live(*id))
+            .collect()
+    }
+
+    /// The use of the disks, for the controller's plans. A broker that has returned or got a new disk
+    /// since the survey is awaited.
+    pub(crate) fn usage(&self) -> Arc<Usage> {
+        let (survey, usable) = (self.space.survey.load(), self.usable_brokers());
+        let mut usage = Arc::clone(&survey.usage);
+        for (id, broker) in self.brokers().iter() {
+            if usable.contains(id) && survey.directories.get(id) != Some(&broker.directory) {
+                let usage = Arc::make_mut(&mut usage);
+                usage.disks.remove(id);
+                usage.awaited.insert(*id);
+            }
+        }
+        usage
+    }
+}
