@@ -37,7 +37,7 @@ class Fetched(NamedTuple):
 
 
 class Cluster:
-    """Has at most three brokers. Changes to `binary`, `settings` and `variables` apply to brokers that start afterwards."""
+    """All brokers are seeds. Changes to `binary`, `settings` and `variables` apply to brokers that start afterwards."""
 
     def __init__(self, directory: Path, size: int, binary: Path, settings: Mapping[str, object], variables: Mapping[str, str]) -> None:
         directory.mkdir(parents=True, exist_ok=True)
