@@ -10,7 +10,13 @@ import time
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
-from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
+from confluent_kafka import (
+    Consumer,
+    KafkaError,
+    KafkaException,
+    Producer,
+    TopicPartition,
+)
 
 from tests.common import brokers
 from tests.common.processes import check, wait_for
@@ -28,6 +34,15 @@ class Cluster(brokers.Cluster):
     def addresses(self, listener):
         """A fourth broker is no seed."""
         return ",".join(super().addresses(listener).split(",")[:3])
+
+
+def log_start(consumer, partition):
+    def query():
+        # The client does not retry this call, and leadership may be moving back to a restarted broker.
+        with suppress(KafkaException):
+            return consumer.get_watermark_offsets(partition, 30)
+
+    return wait_for("the log start", query)[0]
 
 
 class Round:
@@ -110,9 +125,7 @@ class Round:
 
             wait_for(f"the end of {topic}", poll, interval_s=0)
             for number, end in ended.items():
-                start, _ = consumer.get_watermark_offsets(
-                    TopicPartition(topic, number), 30
-                )
+                start = log_start(consumer, TopicPartition(topic, number))
                 start = min(start, end - retained_bytes // (RECORD_BYTES + 200))
                 due = [
                     key
