@@ -28,6 +28,9 @@ use crate::observer::{Observer, POLL_INTERVAL};
 const PARTITION: i32 = 0;
 /// Timeout for rebuilding the replica.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(900);
+/// How often leadership is transferred to the rebuilt replica, and the timeout of each attempt.
+const TRANSFER_ATTEMPTS: u32 = 10;
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the load runs before measurement starts.
 const WARM_UP: Duration = Duration::from_secs(3);
 /// Minimum number of segments in the log, so that most of it is sealed.
@@ -460,10 +463,18 @@ impl Harness {
             let info = topic.partitions.first();
             info.is_some_and(|info| info.leader_id == Some(broker))
         };
-        admin
-            .transfer_leader(TOPIC, PARTITION, Some(broker))
-            .await?;
-        self.wait_for(led).await
+        // Leadership can return to the preferred replica before the transfer is observed.
+        for _ in 0..TRANSFER_ATTEMPTS {
+            admin
+                .transfer_leader(TOPIC, PARTITION, Some(broker))
+                .await?;
+            if let Ok(result) = tokio::time::timeout(TRANSFER_TIMEOUT, self.wait_for(led)).await {
+                return result;
+            }
+        }
+        Err(Error::NotInSync {
+            after: TRANSFER_TIMEOUT * TRANSFER_ATTEMPTS,
+        })
     }
 
     async fn wait_for(&mut self, done: impl Fn(&TopicInfo) -> bool) -> Result<()> {
