@@ -64,7 +64,7 @@ pub(crate) struct Settings {
     pub(crate) backup: bool,
     /// Whether all partitions belong to one topic and reuse each other's segment files.
     pub(crate) reuse: bool,
-    /// Whether the run ends by filling the disks for good, after which trims must free them.
+    /// Whether the run ends by filling the disks, after which trims must free them.
     pub(crate) space: Option<Reclaiming>,
     /// Whether to keep a text trace of the run.
     pub(crate) words: bool,

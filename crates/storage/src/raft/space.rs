@@ -157,7 +157,7 @@ impl RaftLog {
         }
     }
 
-    /// Whether other replicas may have a lower log start for good, because this one has applied a
+    /// Whether other replicas may keep a lower log start, because this one has applied a
     /// trim before its commit.
     pub fn has_uncommitted_start(&self) -> bool {
         self.space.uncommitted_start.load(Ordering::Relaxed) > 0
