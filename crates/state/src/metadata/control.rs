@@ -137,7 +137,7 @@ pub fn actions(table: &Table, soft: &SoftState<'_>, now_ms: i64) -> Vec<Action> 
         plan = balance::balance(table, live, usage);
         idle = plan.is_empty();
     }
-    let admitted = moves::admit(table, &plan).into_iter();
+    let admitted = moves::admit(table, live, &plan).into_iter();
     actions.extend(admitted.map(|planned| Action::Replace {
         planned,
         operation: operation_of(table, &planned, balance),
@@ -171,14 +171,15 @@ pub fn is_in_maintenance(table: &Table, live: &BTreeSet<i32>) -> bool {
         || table.operations().open().next().is_some()
 }
 
-fn open_balance(table: &Table) -> Option<Uuid> {
+/// The balancing operation that is running.
+pub fn open_balance(table: &Table) -> Option<Uuid> {
     let mut open = table.operations().open();
     open.find(|one| one.kind == OperationKind::Balance)
         .map(|one| one.id)
 }
 
 /// The open operation that a move is part of.
-fn operation_of(table: &Table, planned: &Move, balance: Option<Uuid>) -> Option<Uuid> {
+pub fn operation_of(table: &Table, planned: &Move, balance: Option<Uuid>) -> Option<Uuid> {
     match planned.reason {
         MoveReason::Balance => balance,
         MoveReason::Decommission => {

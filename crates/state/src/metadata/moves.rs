@@ -13,10 +13,12 @@ use super::placement::{Domain, Overfull, Placement, majority};
 use super::space::{Limit, NEGLIGIBLE_BYTES, Room, Shortage, Usage};
 use super::table::{Broker, BrokerState, OperationResult, Partition, Replica, Table};
 
-/// Maximum concurrent reassignments in the cluster.
+/// Maximum concurrent reassignments in the cluster. Repairs count, but may exceed it.
 pub const MOVES_MAX: usize = 8;
 /// Maximum concurrent incoming replicas per broker.
 pub const MOVES_PER_BROKER_MAX: usize = 2;
+/// Maximum concurrent repairs per receiving broker. They do not wait for other moves.
+pub const REPAIRS_PER_BROKER_MAX: usize = 8;
 
 /// Broker liveness and disk use, as known locally.
 #[derive(Clone, Copy, Debug)]
@@ -438,27 +440,39 @@ impl Move {
     }
 }
 
+/// Whether a reassignment of this partition restores its redundancy.
+pub fn is_repair(partition: &Partition, live: &BTreeSet<i32>) -> bool {
+    let mut replicas = partition.replicas.iter();
+    replicas.any(|replica| replica.lost || !live.contains(&replica.broker))
+}
+
 /// Returns the moves that fit the concurrency limits. Only the first move of a partition may begin.
-pub fn admit(table: &Table, plan: &[Move]) -> Vec<Move> {
+pub fn admit(table: &Table, live: &BTreeSet<i32>, plan: &[Move]) -> Vec<Move> {
     let mut in_flight = 0;
-    let mut receiving: BTreeMap<i32, usize> = BTreeMap::new();
+    // All replicas that each broker receives, and the repairs among them.
+    let mut receiving: BTreeMap<i32, (usize, usize)> = BTreeMap::new();
     for (_, _, partition) in table.partitions() {
         in_flight += usize::from(partition.reassign.is_some());
         for replica in partition.adding() {
-            *receiving.entry(replica.broker).or_default() += 1;
+            let (receives, repairs) = receiving.entry(replica.broker).or_default();
+            *receives += 1;
+            *repairs += usize::from(is_repair(partition, live));
         }
     }
     let mut admitted = Vec::new();
     let (mut seen, mut deferred) = (HashSet::new(), HashSet::new());
     for one in plan {
-        if in_flight >= MOVES_MAX {
-            break;
-        }
-        let receives = receiving.entry(one.to).or_default();
+        let (receives, repairs) = receiving.entry(one.to).or_default();
+        let is_urgent = one.reason <= MoveReason::Gone;
+        let fits = match is_urgent {
+            true => *repairs < REPAIRS_PER_BROKER_MAX,
+            false => in_flight < MOVES_MAX && *receives < MOVES_PER_BROKER_MAX,
+        };
         // A balancing move is an improvement only after the earlier moves of its brokers.
         let is_early = one.reason == MoveReason::Balance
             && (deferred.contains(&one.from) || deferred.contains(&one.to));
-        if seen.insert(one.key()) && !is_early && *receives < MOVES_PER_BROKER_MAX {
+        if seen.insert(one.key()) && !is_early && fits {
+            *repairs += usize::from(is_urgent);
             *receives += 1;
             in_flight += 1;
             admitted.push(*one);

@@ -169,6 +169,7 @@ impl Cluster {
     pub(super) fn due(&self, liveness: &Liveness) -> Vec<Move> {
         moves::admit(
             &self.table,
+            &liveness.live,
             &moves::repairs(&self.table, liveness.view()).moves,
         )
     }
@@ -181,7 +182,10 @@ impl Cluster {
             if moves.is_empty() {
                 return all;
             }
-            assert!(moves.len() <= moves::MOVES_MAX);
+            let optional = moves
+                .iter()
+                .filter(|one| one.reason > moves::MoveReason::Gone);
+            assert!(optional.count() <= moves::MOVES_MAX);
             self.carry_out(&moves);
             all.extend(moves);
             assert!(all.len() < 10_000, "healing does not end");

@@ -56,7 +56,11 @@ fn percent_used(all: &Liveness) -> Vec<f64> {
 fn settle(c: &mut Cluster, disks: &[u64], loads: &[(u64, u64)]) -> Liveness {
     for _ in 0..200 {
         let all = reported(c, disks, loads);
-        let plan = moves::admit(&c.table, &balance(&c.table, &all.live, &all.usage));
+        let plan = moves::admit(
+            &c.table,
+            &all.live,
+            &balance(&c.table, &all.live, &all.usage),
+        );
         if plan.is_empty() {
             return all;
         }
