@@ -12,6 +12,9 @@ use super::table::{Broker, Partition, Replica, Table, Topic};
 
 /// Maximum transfers per reconciliation pass.
 pub const LEADER_MOVES_MAX: usize = 256;
+/// A broker is recovering while more than this many of its replicas, and this share, are out of sync.
+const LAGGING_MIN: usize = 2;
+const LAGGING_PERCENT: usize = 2;
 
 /// A planned leadership transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,9 +78,38 @@ pub fn leader_moves(
         };
         if active { &mut back } else { &mut off }.push(planned);
     }
+    if !back.is_empty() {
+        let recovering = recovering(table, leaders, in_sync);
+        back.retain(|planned: &LeaderMove| !recovering.contains(&planned.to));
+    }
     off.append(&mut back);
     off.truncate(LEADER_MOVES_MAX);
     off
+}
+
+/// The brokers with many replicas out of sync. Catching up keeps their disks too busy for leading.
+fn recovering(
+    table: &Table,
+    leaders: &HashMap<(Uuid, i32), i32>,
+    in_sync: impl Fn(Uuid, i32) -> Vec<i32>,
+) -> BTreeSet<i32> {
+    let mut counts: BTreeMap<i32, (usize, usize)> = BTreeMap::new();
+    for (topic, number, partition) in table.partitions() {
+        let in_sync = leaders
+            .contains_key(&(topic.id, number))
+            .then(|| in_sync(topic.id, number));
+        for replica in &partition.replicas {
+            let (lagging, all) = counts.entry(replica.broker).or_default();
+            *lagging += usize::from(
+                in_sync
+                    .as_ref()
+                    .is_some_and(|ids| !ids.contains(&replica.broker)),
+            );
+            *all += 1;
+        }
+    }
+    counts.retain(|_, (lagging, all)| *lagging > LAGGING_MIN.max(*all * LAGGING_PERCENT / 100));
+    counts.into_keys().collect()
 }
 
 /// Returns replica orders that balance preferred leaders across active brokers, per topic first.
