@@ -837,6 +837,10 @@ impl Sim {
     }
 
     pub(crate) fn opened(&mut self, opened: Opened) -> Check {
+        // Both table formats follow each other in both orders.
+        if !opened.store.boot().is_multiple_of(3) {
+            opened.store.allow_incremental_tables();
+        }
         let report = opened.report;
         self.note(format!("recovered {report:?}"));
         self.logs = opened

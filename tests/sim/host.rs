@@ -2,7 +2,9 @@
 //! each call.
 
 use timberline_consensus::NodeId;
-use timberline_replica::{Acked, Fault, Host, LeaderState, OfferedSnapshot, Progress, Rejection};
+use timberline_replica::{
+    Acked, CatchUp, Fault, Host, LeaderState, OfferedSnapshot, Progress, Rejection,
+};
 use timberline_storage::{ColdRead, ReplicaId};
 
 use crate::checker::Stamp;
@@ -54,6 +56,7 @@ pub(crate) struct SimHost {
     pub(crate) responses: Vec<(NodeId, Waiting, Result<Acked, Rejection>)>,
     pub(crate) offered: Vec<OfferedSnapshot>,
     pub(crate) cold: Vec<(NodeId, NodeId, ColdRead)>,
+    pub(crate) permits: Vec<CatchUp>,
     pub(crate) faults: Vec<(NodeId, Fault)>,
     /// The replicas whose log start offset retention is advancing, with the offsets.
     pub(crate) retained: Vec<(NodeId, i64)>,
@@ -74,6 +77,7 @@ impl SimHost {
         self.responses.is_empty()
             && self.offered.is_empty()
             && self.cold.is_empty()
+            && self.permits.is_empty()
             && self.faults.is_empty()
             && self.retained.is_empty()
     }
@@ -133,6 +137,10 @@ impl Host for SimHost {
 
     fn read_cold(&mut self, replica: ReplicaId, node: NodeId, cold: ColdRead) {
         self.cold.push((replica.0, node, cold));
+    }
+
+    fn request_permit(&mut self, request: CatchUp) {
+        self.permits.push(request);
     }
 
     fn failed(&mut self, node: &NodeId, _: ReplicaId, fault: Fault) {

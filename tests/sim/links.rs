@@ -24,7 +24,7 @@ use timberline_consensus::{
 };
 use timberline_record::{Batch, BatchBuilder, Codec, TimestampType};
 use timberline_replica::bugs::Bug as ReplicaBug;
-use timberline_replica::{Now, Replicas, Settings, TICK, WriteOptions};
+use timberline_replica::{Now, Permit, Replicas, Settings, TICK, WriteOptions};
 use timberline_storage::disk::{Disk, FaultDisk};
 use timberline_storage::{
     EntryKind, HardState, JOURNAL_BYTES_MIN, LogConfig, ReplicaId, ReplicaSpec, Store,
@@ -432,6 +432,15 @@ impl History {
             }
         }
         ensure!(output.faults.is_empty(), "b{at}: {:?}", output.faults);
+        for request in output.permits {
+            let broker = &mut self.brokers[at];
+            broker.replicas.grant(
+                request.replica,
+                request.node,
+                Permit::new(2 << 20, ()),
+                &mut broker.host,
+            );
+        }
         for (node, follower, cold) in output.cold {
             cold.run().map_err(|error| error.to_string())?;
             let broker = &mut self.brokers[at];

@@ -8,7 +8,7 @@ use timberline_consensus::{
     ConfigEntry, Dropped, Envelope, Membership, NodeId, NotInstalled, ProposalRejection, Role,
     shard_for_replica,
 };
-use timberline_replica::{Acked, Fault, Now, Rejection, TICK};
+use timberline_replica::{Acked, Fault, Now, Permit, Rejection, TICK};
 use timberline_storage::{EntryKind, Error, FrameHeader, FramesOutcome, RaftLog, ReplicaId};
 
 use crate::broker::{SHARDS, Shard};
@@ -481,6 +481,17 @@ impl World {
                             self.check_rejection(broker, node, reason)?;
                         }
                     }
+                }
+            }
+            for request in output.permits {
+                if let Some(running) = &mut self.brokers[broker].running {
+                    let shard = &mut running.shards[shard_for_replica(request.replica.0, SHARDS)];
+                    shard.grant(
+                        request.replica,
+                        request.node,
+                        Permit::new(16 << 10, ()),
+                        &mut running.host,
+                    );
                 }
             }
             for (node, follower, cold) in output.cold {

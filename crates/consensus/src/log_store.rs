@@ -139,9 +139,9 @@ pub trait LogStore: Send {
     fn frames(&self, from: u64, to: u64, max_bytes: usize) -> Result<Frames, Error>;
     /// Bytes of sealed segments that start at or after this index. No I/O.
     fn sealed_bytes_from(&self, index: u64) -> u64;
-    /// Whether an empty follower gets a snapshot however small the log is. No I/O.
-    fn prefers_snapshots(&self) -> bool {
-        false
+    /// A follower that lacks no more than this many bytes of sealed segments gets entries. No I/O.
+    fn snapshot_bytes_min(&self) -> u64 {
+        timberline_storage::StoreOptions::default().snapshot_bytes_min
     }
     /// Entries up to this index are damaged and trimmed, so only a snapshot replaces them. No I/O.
     fn skipped_index(&self) -> u64 {
@@ -281,8 +281,8 @@ impl LogStore for Arc<RaftLog> {
         self.segments().sealed_bytes_from(index)
     }
 
-    fn prefers_snapshots(&self) -> bool {
-        RaftLog::prefers_snapshots(self)
+    fn snapshot_bytes_min(&self) -> u64 {
+        RaftLog::snapshot_bytes_min(self)
     }
 
     fn boundary(&self) -> Option<SnapshotMark> {

@@ -14,10 +14,7 @@ use crate::log_store::LogStore;
 use crate::membership::{ConfigEntry, Member, Membership};
 use crate::message::SnapshotMark;
 
-/// A follower receives segments instead of entries only if it is missing more than this many bytes
-/// of sealed segments.
-const SEGMENT_TRANSFER_MIN_BYTES: u64 = 64 << 20;
-/// The follower must also lack at least 1/N of all sealed bytes. Segment transfers start at the
+/// A follower receives segments only if it lacks 1/N of all sealed bytes. Transfers start at the
 /// log's beginning, so a smaller gap closes faster with entries, and a finished transfer must not
 /// trigger another.
 const SEGMENT_TRANSFER_DIVISOR: u64 = 2;
@@ -67,14 +64,11 @@ impl<S: LogStore> RaftStorage<S> {
 
     /// Whether a follower that lacks entries from `low` receives segments instead.
     pub(crate) fn needs_segment_transfer(&self, low: u64) -> bool {
-        if low < self.log.first_index()
-            || low <= self.log.skipped_index()
-            || low == 1 && self.log.prefers_snapshots()
-        {
+        if low < self.log.first_index() || low <= self.log.skipped_index() {
             return true;
         }
         let lacked = self.log.sealed_bytes_from(low);
-        lacked > SEGMENT_TRANSFER_MIN_BYTES
+        lacked > self.log.snapshot_bytes_min()
             && !self.log.prefers_entries(low)
             && lacked >= self.log.sealed_bytes_from(0) / SEGMENT_TRANSFER_DIVISOR
     }

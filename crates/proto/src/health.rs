@@ -208,6 +208,47 @@ pub fn repair_outlook(view: &ClusterInfoResponse) -> RepairOutlook {
     }
 }
 
+/// An estimate of how far replicas have been copied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CopyProgress {
+    /// The bytes that have arrived.
+    pub done_bytes: u64,
+    /// The bytes of all running and planned copies.
+    pub total_bytes: u64,
+    /// `None` if that is unknown.
+    pub time_left: Option<std::time::Duration>,
+}
+
+impl From<crate::v1::CopyProgress> for CopyProgress {
+    fn from(wire: crate::v1::CopyProgress) -> CopyProgress {
+        CopyProgress {
+            done_bytes: wire.done_bytes.unsigned_abs(),
+            total_bytes: wire.total_bytes.unsigned_abs(),
+            time_left: wire
+                .remaining_ms
+                .map(|ms| std::time::Duration::from_millis(ms.unsigned_abs())),
+        }
+    }
+}
+
+impl std::fmt::Display for CopyProgress {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "{} of {} copied, ",
+            show_bytes(self.done_bytes),
+            show_bytes(self.total_bytes)
+        )?;
+        match self.time_left.map(|left| left.as_secs() + 1) {
+            None => write!(f, "time left unknown"),
+            Some(seconds @ ..120) => write!(f, "about {seconds} s left"),
+            Some(seconds @ ..7200) => write!(f, "about {} min left", seconds / 60),
+            Some(seconds) => write!(f, "about {:.1} h left", seconds as f64 / 3600.0),
+        }
+    }
+}
+
 /// A size for messages, rounded up.
 pub fn show_bytes(bytes: u64) -> String {
     match bytes >> 30 {

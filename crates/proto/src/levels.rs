@@ -41,3 +41,6 @@ pub const DELAYS_LEVEL: u32 = 14;
 /// The feature level that permits continuous balancing and changes of a replication factor. Only an
 /// explicit command raises a cluster to it.
 pub const PLACEMENT_LEVEL: u32 = 15;
+
+/// The level from which checkpoints write only what has changed.
+pub const INCREMENTAL_CHECKPOINTS_LEVEL: u32 = 16;

@@ -29,6 +29,35 @@ pub struct OfferedSnapshot {
     pub mark: SnapshotMark,
 }
 
+/// A follower that needs a [`Permit`].
+#[derive(Clone, Copy, Debug)]
+pub struct CatchUp {
+    /// The local leader.
+    pub replica: ReplicaId,
+    /// The follower.
+    pub node: NodeId,
+    /// The follower's broker.
+    pub broker: i32,
+    /// An upper bound of what has yet to be sent.
+    pub backlog_bytes: u64,
+}
+
+/// Lets a leader send part of a follower's backlog.
+pub struct Permit {
+    pub(crate) bytes: u64,
+    _guard: Box<dyn Send>,
+}
+
+impl Permit {
+    /// `guard` is dropped when the follower has stored the bytes, or no longer needs them.
+    pub fn new(bytes: u64, guard: impl Send + 'static) -> Permit {
+        Permit {
+            bytes,
+            _guard: Box::new(guard),
+        }
+    }
+}
+
 /// A failed replica operation, which is retried or no longer needed.
 #[derive(Debug)]
 pub enum Fault {
@@ -115,6 +144,8 @@ pub trait Host {
     fn pull(&mut self, offered: OfferedSnapshot);
     /// Runs a blocking read for a follower, followed by [`crate::Replicas::cold_done`].
     fn read_cold(&mut self, replica: ReplicaId, node: NodeId, cold: ColdRead);
+    /// Must be followed by [`crate::Replicas::grant`].
+    fn request_permit(&mut self, request: CatchUp);
     /// Reports a failure that needs no further action.
     fn failed(&mut self, partition: &Self::Partition, replica: ReplicaId, fault: Fault);
 }

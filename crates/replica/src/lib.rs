@@ -36,7 +36,7 @@ use std::time::{Duration, Instant};
 use timberline_consensus::{Group, Timing};
 use timberline_storage::{RaftLog, ReplicaId};
 
-pub use host::{Fault, Host, OfferedSnapshot};
+pub use host::{CatchUp, Fault, Host, OfferedSnapshot, Permit};
 pub use leadership::{Follower, LeaderState, Progress};
 pub use rejection::{Acked, Rejection, TransactionFault, epoch_of};
 pub use replica::{Replica, WriteOptions};

@@ -313,6 +313,11 @@ impl<O: Host> Replicas<O> {
         self.with(replica, host, |replica, _| replica.cold_done(node));
     }
 
+    /// Answers [`Host::request_permit`].
+    pub fn grant(&mut self, replica: ReplicaId, node: NodeId, permit: crate::Permit, host: &mut O) {
+        self.with(replica, host, |replica, _| replica.grant(node, permit));
+    }
+
     /// Handles the result of downloading a snapshot offered by `from` in `term`.
     pub fn staged(
         &mut self,
@@ -589,12 +594,9 @@ impl<O: Host> Replicas<O> {
             let next = replica.and_then(|hosted| {
                 match has_priority_capacity && hosted.should_switch_to_priority(node) {
                     true => hosted.probe_log_end(node),
-                    false => hosted.next_entries(node, message_bytes, output),
+                    false => hosted.next_entries(node, message_bytes, output, host),
                 }
             });
-            for (node, cold) in output.cold_reads.drain(..) {
-                host.read_cold(id, node, cold);
-            }
             let due = std::mem::take(&mut output.due);
             let size = |envelope: &Envelope| envelope.payload_bytes() + ENVELOPE_BYTES;
             let sent = next.as_ref().map(size);

@@ -171,6 +171,13 @@ pub trait DiskFile: Send + Sync + Debug {
     /// any error.
     fn start_write_back(&self, from: u64, to: u64);
 
+    /// Writes `[from, to)` to the device and waits, without making it durable. An error counts as a
+    /// failed sync, because the next sync may not report it again.
+    fn write_back(&self, from: u64, to: u64) -> io::Result<()> {
+        self.start_write_back(from, to);
+        Ok(())
+    }
+
     /// Divides `range` into parts of `step` bytes, and returns those that are known to lack a page
     /// in the page cache.
     fn uncached_parts(&self, range: Range<u64>, step: usize) -> Vec<Range<u64>> {

@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::budget::IoBudget;
 use crate::bugs::Bug;
 use crate::disk::Disk;
 use crate::error::{Error, Result, full_or};
@@ -77,6 +78,7 @@ pub(crate) struct Shared {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,
     pub(crate) options: StoreOptions,
+    pub(crate) budget: Arc<IoBudget>,
     pub(crate) dirs: Dirs,
     pub(crate) handles: Handles,
     pub(crate) space: space::Estimate,
@@ -124,6 +126,10 @@ impl Shared {
         Shared {
             disk,
             dir,
+            budget: Arc::new(IoBudget::new(
+                options.background_burst_bytes(),
+                options.group_commit_interval,
+            )),
             dirs: Dirs::default(),
             handles: Handles::new(options.open_files_max),
             space: space::Estimate::default(),

@@ -9,6 +9,7 @@
 //! segments                       SegmentList: the files of one replica
 //! files                          open segments, memory maps, descriptors, the pool
 //! format                         the encoding of every file
+//! budget                         the pace of background I/O
 //! disk                           all file access
 //! ```
 //!
@@ -26,6 +27,7 @@
 //! Background threads run them in production; seeded tests run them in any order.
 #![deny(unsafe_code)]
 
+mod budget;
 pub mod bugs;
 mod compaction;
 pub mod disk;
@@ -48,6 +50,7 @@ pub mod wakeups;
 
 pub use timberline_record::Ages;
 
+pub use crate::budget::IoBudget;
 pub use crate::compaction::plan_compaction;
 pub use crate::entries::FramesOutcome;
 pub use crate::entries::replay::EntryRef;

@@ -9,8 +9,8 @@ use crate::ids::ReplicaId;
 /// Settings of a data directory.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
-    /// The size of the journal ring in bytes. Applies only to a new data directory; an existing
-    /// journal keeps its size.
+    /// The size of the journal ring in bytes. An existing journal keeps its size until
+    /// [`Store::resize_journal`](crate::Store::resize_journal).
     pub journal_bytes: u64,
     /// A segment with at least this many new bytes in a group commit is synced directly instead of
     /// being copied into the journal.
@@ -29,9 +29,11 @@ pub struct StoreOptions {
     /// Descriptors from this number up are reserved for other uses. Segments are closed while no
     /// lower descriptor is free.
     pub descriptors_below: usize,
-    /// Maximum trimmed or compacted bytes per log that outgoing snapshots may pin. Above this, the
-    /// pins are released.
+    /// Maximum trimmed or compacted bytes per log that outgoing snapshots may pin. Above this, or
+    /// when the disk is nearly full, the pins are released.
     pub pinned_bytes_max: u64,
+    /// A follower that lacks no more than this many bytes of sealed segments gets entries.
+    pub snapshot_bytes_min: u64,
     /// Minimum interval between group commits under concurrent load, so that records share syncs
     /// and wakeups. A single record is not delayed.
     pub group_commit_interval: Duration,
@@ -87,7 +89,8 @@ impl Default for StoreOptions {
             open_files_max: 8_000,
             descriptors_max: usize::MAX,
             descriptors_below: usize::MAX,
-            pinned_bytes_max: 16 << 30,
+            pinned_bytes_max: u64::MAX,
+            snapshot_bytes_min: 64 << 20,
             group_commit_interval: Duration::from_millis(1),
             sync_threads: 8,
             compaction_threads: 1,
@@ -106,6 +109,13 @@ impl Default for StoreOptions {
             identify: None,
             bug: None,
         }
+    }
+}
+
+impl StoreOptions {
+    /// The most that background work sends to the device without waiting for it.
+    pub(crate) fn background_burst_bytes(&self) -> u64 {
+        (self.checkpoint_bytes / 32).clamp(1, 8 << 20)
     }
 }
 

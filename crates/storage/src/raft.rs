@@ -93,7 +93,6 @@ pub struct RaftLog {
     tier: Mutex<tier::Tier>,
     /// Whether a snapshot is being received.
     pub(crate) staging: AtomicBool,
-    prefers_snapshots: AtomicBool,
     pub(crate) space: space::LogSpace,
     trimmed_damage: trimmed_damage::TrimmedDamage,
 }
@@ -235,7 +234,6 @@ impl RaftLog {
             staging: AtomicBool::new(false),
             trimmed_damage: Default::default(),
             space: space::LogSpace::default(),
-            prefers_snapshots: AtomicBool::new(false),
             state: SummarizedState::new(LogState {
                 hard: parts.hard,
                 unsynced: Unsynced {
@@ -285,6 +283,16 @@ impl RaftLog {
     /// The segments that hold the log.
     pub fn segments(&self) -> &SegmentList {
         &self.segments
+    }
+
+    /// The data directory's budget for background I/O.
+    pub fn budget(&self) -> &Arc<crate::IoBudget> {
+        &self.shared.budget
+    }
+
+    /// Whether the replica was removed or renamed.
+    pub fn is_removed(&self) -> bool {
+        self.state.lock().removed
     }
 
     /// The current configuration.

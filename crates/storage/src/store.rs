@@ -4,10 +4,11 @@ pub(crate) mod checkpoint;
 pub(crate) mod compactors;
 pub(crate) mod erase;
 pub(crate) mod group_commit;
+pub(crate) mod hints;
 pub(crate) mod maintenance;
 pub(crate) mod recovery;
+mod resize;
 pub(crate) mod running;
-pub(crate) mod saved_ages;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

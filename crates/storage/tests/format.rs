@@ -468,7 +468,7 @@ fn corrupt_version_in_one_table_loses_no_data() {
 fn newer_versions_are_rejected_and_left_unchanged() {
     // Change the low byte of the format version, first in the identity file and then in both
     // checkpoint tables.
-    for (files, supported_version) in [(&["identity"][..], 1), (&["table.0", "table.1"][..], 5)] {
+    for (files, supported_version) in [(&["identity"][..], 1), (&["table.0", "table.1"][..], 6)] {
         let disk = disk_with(&Tree::load(CLOSED));
         for name in files {
             let path = Path::new(DIR).join(name);
@@ -499,4 +499,14 @@ fn newer_versions_are_rejected_and_left_unchanged() {
         );
         assert!(before == Tree::take(&disk, Path::new(DIR)));
     }
+}
+
+#[test]
+fn incremental_tables_and_the_scan_position_match_their_fixture() {
+    history::write_incremental().compare(history::INCREMENTAL);
+    let opened = open(&disk_with(&Tree::load(history::INCREMENTAL))).unwrap();
+    assert!(opened.report.clean && opened.logs.len() == 2);
+    assert_eq!(opened.store.scan_position().unwrap().0, 7);
+    assert_eq!(values(&log(&opened, 1)), ["v"; 4]);
+    assert_eq!(log(&opened, 1).producers().len(), 4);
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use timberline_consensus::{Envelope, Timing};
 use timberline_node::simulated::{Bug, Follower, ShardRequest, metadata_log};
-use timberline_replica::{Now, Replicas, Settings};
+use timberline_replica::{Now, Permit, Replicas, Settings};
 use timberline_storage::disk::{Disk, FaultDisk};
 use timberline_storage::{JOURNAL_BYTES_MIN, LogConfig, RaftLog, ReplicaId, Store, StoreOptions};
 use uuid::Uuid;
@@ -169,8 +169,16 @@ impl Running {
             while let Some(replica) = self.shard.next_scheduled() {
                 self.shard.run_iteration(replica, &mut self.host);
             }
-            if self.host.cold.is_empty() {
+            if self.host.cold.is_empty() && self.host.permits.is_empty() {
                 return Ok(());
+            }
+            for request in std::mem::take(&mut self.host.permits) {
+                self.shard.grant(
+                    request.replica,
+                    request.node,
+                    Permit::new(16 << 10, ()),
+                    &mut self.host,
+                );
             }
             for (replica, node, cold) in std::mem::take(&mut self.host.cold) {
                 cold.run().map_err(|error| error.to_string())?;

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use timberline_consensus::NodeId;
-use timberline_replica::{Acked, Fault, Host, LeaderState, OfferedSnapshot, Progress, Rejection};
+use timberline_replica::{
+    Acked, CatchUp, Fault, Host, LeaderState, OfferedSnapshot, Progress, Rejection,
+};
 use timberline_storage::{ColdRead, ReplicaId};
 
 #[derive(Default)]
@@ -17,6 +19,7 @@ pub(super) struct SimHost {
     pub(super) leads: BTreeMap<ReplicaId, LeaderState>,
     pub(super) in_sync: BTreeMap<ReplicaId, Vec<i32>>,
     pub(super) cold: Vec<(ReplicaId, NodeId, ColdRead)>,
+    pub(super) permits: Vec<CatchUp>,
     /// A snapshot was offered, which must not happen in this scenario.
     pub(super) offered: bool,
 }
@@ -73,6 +76,10 @@ impl Host for SimHost {
 
     fn read_cold(&mut self, replica: ReplicaId, node: NodeId, cold: ColdRead) {
         self.cold.push((replica, node, cold));
+    }
+
+    fn request_permit(&mut self, request: CatchUp) {
+        self.permits.push(request);
     }
 
     fn failed(&mut self, _: &ReplicaId, _: ReplicaId, _: Fault) {}

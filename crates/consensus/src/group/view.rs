@@ -149,6 +149,14 @@ impl<S: LogStore> Group<S> {
         at.is_some_and(|at| self.awake_ticks - at <= self.options.timing.election_ticks as u64)
     }
 
+    /// The entries that this leader has sent to a follower, and the follower has not acknowledged.
+    /// `None` unless the follower gets entries and the end of its log is known.
+    pub fn in_flight(&self, node: NodeId) -> Option<std::ops::Range<u64>> {
+        let progress = self.raw.raft.prs().get(node).filter(|_| self.is_leader())?;
+        (progress.state == ProgressState::Replicate)
+            .then(|| progress.matched + 1..progress.next_idx)
+    }
+
     /// The members as this leader sees them. Empty if this replica is not the leader.
     pub fn peers(&self) -> Vec<PeerView> {
         if !self.is_leader() {

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use timberline_proto::error::ApiError;
 use timberline_proto::internal::metadata_command::Command;
 use timberline_proto::internal::{self as pb};
+use timberline_proto::levels::INCREMENTAL_CHECKPOINTS_LEVEL;
 use timberline_state::metadata::control::{self as rounds, Action, SoftState};
 use timberline_state::metadata::leaders::LeaderMove;
 use timberline_state::metadata::leadership::leaders;
@@ -24,7 +25,7 @@ use super::identity::Identity;
 use super::links::Links;
 use super::membership::Membership;
 use super::reach::ReachabilityCheck;
-use super::reassign::{no_longer_needed, reassign_led, view};
+use super::reassign::{CommitSamples, no_longer_needed, reassign_led, view};
 use super::{controller, members};
 use crate::base::addresses::Addresses;
 use crate::base::config::BrokerConfig;
@@ -34,7 +35,6 @@ use crate::cluster::controller::Controller;
 use crate::replication::partition::{METADATA, METADATA_REPLICA};
 use crate::replication::replicas::LocalReplicas;
 use crate::replication::shard::Work;
-use crate::replication::transfer::OutgoingSnapshots;
 
 /// Maximum interval between reconciliation passes. A state change triggers an earlier pass.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
@@ -58,7 +58,6 @@ impl Reconciler {
         replicas: &Arc<LocalReplicas>,
         identity: &Arc<Identity>,
         config: &Arc<BrokerConfig>,
-        outgoing_snapshots: &Arc<OutgoingSnapshots>,
         addresses: &Addresses,
     ) -> Reconciler {
         Reconciler {
@@ -67,7 +66,7 @@ impl Reconciler {
             replicas: Arc::clone(replicas),
             identity: Arc::clone(identity),
             config: Arc::clone(config),
-            outgoing_snapshots: Arc::clone(outgoing_snapshots),
+            commit_samples: CommitSamples::new(),
             addresses: addresses.clone(),
             missing_since: BTreeMap::new(),
             leaders_at: None,
@@ -111,7 +110,7 @@ pub(crate) struct Reconciler {
     replicas: Arc<LocalReplicas>,
     identity: Arc<Identity>,
     config: Arc<BrokerConfig>,
-    outgoing_snapshots: Arc<OutgoingSnapshots>,
+    commit_samples: CommitSamples,
     addresses: Addresses,
     /// When each missing broker was first seen unusable. Tracked only on the controller.
     missing_since: BTreeMap<i32, Instant>,
@@ -149,13 +148,15 @@ impl Reconciler {
         self.membership
             .advance(&self.controller, &self.identity)
             .await;
-        for (replica, node) in self.outgoing_snapshots.sweep() {
+        for (replica, node) in self.replicas.outgoing_snapshots.sweep() {
             self.replicas
                 .shards
                 .submit(replica, Work::SnapshotSendEnded { replica, node });
         }
-        let is_throttled = self.outgoing_snapshots.throttled_rate.lock().is_some();
-        reassign_led(&self.controller, &self.replicas, is_throttled).await;
+        if self.controller.metadata.table().feature_level() >= INCREMENTAL_CHECKPOINTS_LEVEL {
+            self.replicas.store.allow_incremental_tables();
+        }
+        reassign_led(&self.controller, &self.replicas, &mut self.commit_samples).await;
         self.cleanup.run_pass(&self.controller).await;
         if !self.controller.metadata.is_controller() {
             self.missing_since.clear();

@@ -4,12 +4,14 @@
 //! Each step is derived from the current membership, so a new leader resumes where the previous one
 //! stopped. `metadata::plan` chooses the target replicas.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use timberline_consensus::{Change, Member, Membership, NodeId, View};
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 use timberline_state::metadata::control::Action;
+use timberline_state::metadata::moves::is_repair;
 use timberline_state::metadata::table::{Partition, Replica, Table, id_bytes};
 use timberline_storage::ReplicaId;
 use tokio::sync::oneshot;
@@ -22,6 +24,12 @@ use crate::peer::calls;
 use crate::replication::metadata::frontend::Frontend;
 use crate::replication::replicas::LocalReplicas;
 use crate::replication::shard::{Shards, Work};
+
+/// A leader begins no optional move while this many before it are running.
+const OPTIONAL_COPIES_MAX: usize = 32;
+
+/// The term and the commit index of each moving partition in the previous pass.
+pub(super) type CommitSamples = HashMap<ReplicaId, (u64, u64)>;
 
 /// The error for a plan that is no longer needed.
 pub(super) fn no_longer_needed() -> ApiError {
@@ -94,7 +102,7 @@ pub(super) async fn change_members(
 pub(super) async fn reassign_led(
     controller: &Controller,
     replicas: &LocalReplicas,
-    is_throttled: bool,
+    samples: &mut CommitSamples,
 ) {
     let due: Vec<(Uuid, i32, Partition)> = {
         let table = controller.metadata.table();
@@ -104,12 +112,17 @@ pub(super) async fn reassign_led(
             .map(|(topic, number, partition)| (topic.id, number, partition.clone()))
             .collect()
     };
+    let live = controller.topology.usable_brokers();
+    let optional = due
+        .iter()
+        .filter(|(.., partition)| !is_repair(partition, &live));
+    let optional = optional.flat_map(|(.., partition)| partition.adding().map(|new| new.id));
+    *replicas.shards.throttle.optional.lock() = optional.collect();
+    let (previous, mut copies) = (std::mem::take(samples), 0);
     for (topic, number, partition) in due {
         let Some(hosted) = controller.topology.hosted(topic, number) else {
             continue;
         };
-        // Only snapshots are subject to the throttle.
-        hosted.log.set_prefers_snapshots(is_throttled);
         if !hosted.leader_state().committed_in_term {
             continue;
         }
@@ -118,11 +131,27 @@ pub(super) async fn reassign_led(
             let log = Arc::clone(&hosted.log);
             tokio::task::spawn_blocking(move || log.skip_trimmed_damage());
         }
-        let Some(view) = view(&replicas.shards, hosted.replica).await else {
+        let Some(mut view) = view(&replicas.shards, hosted.replica).await else {
             continue;
         };
+        // Under load, a new replica always lacks the latest entries.
+        samples.insert(hosted.replica, (view.term, view.committed));
+        if let Some((_, committed)) = previous
+            .get(&hosted.replica)
+            .filter(|(term, _)| *term == view.term)
+        {
+            view.committed = *committed;
+        }
+        let is_optional = !is_repair(&partition, &live);
+        copies +=
+            usize::from(is_optional && partition.adding().any(|new| live.contains(&new.broker)));
         match next_step(&view, hosted.replica.0, &partition) {
             Step::Wait => {}
+            // Operators may request any number of moves, which must leave snapshots for repairs.
+            Step::Change(changes)
+                if is_optional
+                    && copies > OPTIONAL_COPIES_MAX
+                    && matches!(changes[..], [Change::AddLearner(_)]) => {}
             Step::TransferLeadership(broker) => {
                 let handed = replicas
                     .transfer_local_leadership(Arc::clone(&hosted), broker)
@@ -216,7 +245,12 @@ pub(crate) fn next_step(view: &View, leader: NodeId, partition: &Partition) -> S
     if !wanted(leader) {
         // A leader that removed itself would leave the group leaderless until an election.
         let stays = |member: &&Member| membership.is_voter(member.node) && caught_up(member);
-        if let Some(next) = target.iter().find(stays) {
+        // Writes wait until the successor has every entry.
+        let lag = |member: &&Member| {
+            let peer = view.peers.iter().find(|peer| peer.node == member.node);
+            peer.map(|peer| view.last_index.saturating_sub(peer.matched))
+        };
+        if let Some(next) = target.iter().filter(stays).min_by_key(lag) {
             return Step::TransferLeadership(next.broker);
         }
     }

@@ -18,6 +18,7 @@
 
 pub(crate) mod batches;
 mod frames;
+pub(crate) mod scan;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_state::metadata::table::id_bytes;
 use timberline_storage::{
-    Error as StorageError, Gap, RaftLog, Store, chain_seed, check_file, repair_gap, verify_repaired,
+    Error as StorageError, Gap, RaftLog, chain_seed, check_file, repair_gap, verify_repaired,
 };
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -56,10 +57,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CONCURRENT_REPAIRS: usize = 4;
 /// Maximum number of fetched bytes buffered for one gap in a log until they can be verified.
 const UNVERIFIED_BYTES_MAX: usize = 64 << 20;
-/// Read rate of the segment scan after startup.
-const SCAN_BYTES_PER_SECOND: f64 = (64 << 20) as f64;
-/// Delay before the scan, which is less urgent than startup work.
-const SCAN_DELAY: Duration = Duration::from_secs(2);
 /// Timeout for an entry to reach stable storage.
 const DURABILITY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between durability checks.
@@ -593,42 +590,4 @@ async fn replace(
     pull.replace().await?;
     log.mark_tail_lost(reason);
     Ok(log.segments().size_bytes())
-}
-
-/// Scans all segments once after startup, to find damage before the data is needed.
-pub(crate) async fn scan_segments(damage: Arc<Damage>, store: Store, task: Task) {
-    tokio::time::sleep(SCAN_DELAY).await;
-    let mut failure = None;
-    for log in store.logs() {
-        let replica = log.spec().replica;
-        // Scan the newest segments first, because a crash is most likely to damage them.
-        for file in log.segments().file_ids().into_iter().rev() {
-            let is_present = || {
-                store.logs().iter().any(|at| Arc::ptr_eq(at, &log))
-                    && log.segments().file_ids().contains(&file)
-            };
-            let log = Arc::clone(&log);
-            let started = Instant::now();
-            let mut read = 0;
-            let gaps = blocking(move || {
-                check_file(&log, file, |bytes| {
-                    read += bytes;
-                    let due = Duration::from_secs_f64(read as f64 / SCAN_BYTES_PER_SECOND);
-                    std::thread::sleep(due.saturating_sub(started.elapsed()));
-                })
-            });
-            match gaps.await {
-                Ok(gaps) if gaps.is_empty() => {}
-                Ok(_) => damage.record(replica),
-                // Retention or compaction may have removed the segment meanwhile.
-                Err(_) if !is_present() => {}
-                Err(error) => {
-                    failure = Some(format!(
-                        "a segment of replica {replica} could not be checked: {error}"
-                    ))
-                }
-            }
-        }
-    }
-    task.report(failure);
 }

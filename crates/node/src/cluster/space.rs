@@ -3,8 +3,10 @@
 //! - `reclaim`: frees a full follower's disk.
 //! - `survey`: collects the brokers' reports on the controller.
 //! - `assess`: derives warnings and forecasts from them.
+//! - `progress`: estimates how far moves and repairs are.
 
 mod assess;
+mod progress;
 pub(crate) mod reclaim;
 pub(crate) mod survey;
 
@@ -53,12 +55,14 @@ pub(crate) async fn run(replicas: Arc<LocalReplicas>, lifecycle: Arc<Lifecycle>,
 async fn surveys(replicas: &Arc<LocalReplicas>, lifecycle: &Lifecycle, task: &Task) {
     task.reports_every(CHECK_INTERVAL);
     let (topology, mut due) = (&replicas.topology, Instant::now());
+    let mut progress = progress::Tracker::default();
     loop {
         task.works();
         tokio::time::sleep(CHECK_INTERVAL).await;
         let mut warning = None;
         if !replicas.metadata.is_controller() {
             topology.space.survey.store(Arc::default());
+            progress = progress::Tracker::default();
         } else if Instant::now() < due && topology.usage().awaited.is_empty() {
             continue;
         } else {
@@ -66,9 +70,14 @@ async fn surveys(replicas: &Arc<LocalReplicas>, lifecycle: &Lifecycle, task: &Ta
             let partitions = replicas.metadata.table().partition_count() as u32;
             let interval = SURVEY_INTERVAL + SURVEY_INTERVAL_PER_PARTITION * partitions;
             due = Instant::now() + interval.min(SURVEY_INTERVAL_MAX);
-            let replicas = Arc::clone(replicas);
-            let assessed = tokio::task::spawn_blocking(move || assess::assess(&replicas));
-            if let Some((summary, text)) = propagate_panic(assessed.await) {
+            let owned = Arc::clone(replicas);
+            let assessed = tokio::task::spawn_blocking(move || assess::assess(&owned));
+            if let Some((mut summary, text, remaining)) = propagate_panic(assessed.await) {
+                if let Some(remaining) = remaining {
+                    summary.progress = progress
+                        .update(&replicas.metadata.table(), remaining)
+                        .collect();
+                }
                 topology.space.set_summary(summary);
                 warning = text;
             }

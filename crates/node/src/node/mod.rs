@@ -33,7 +33,6 @@ use crate::replication::partition::Budget;
 use crate::replication::partition::Directory;
 use crate::replication::replicas::LocalReplicas;
 use crate::replication::trace::Tracing;
-use crate::replication::transfer::OutgoingSnapshots;
 use crate::transactions::Transactions;
 
 /// The message in `/readyz` and the log when the disk is full.
@@ -54,7 +53,6 @@ pub struct Node {
     pub(crate) controller: Arc<Controller>,
     pub(crate) replicas: Arc<LocalReplicas>,
     pub(crate) budget: Arc<Budget>,
-    pub(crate) outgoing_snapshots: Arc<OutgoingSnapshots>,
     pub(crate) addresses: Addresses,
     /// The cluster ID, available even before it is recorded in the metadata.
     pub(crate) cluster_id: String,

@@ -19,6 +19,7 @@ pub(crate) mod positions;
 pub(crate) mod replicas;
 pub(crate) mod shard;
 pub(crate) mod terms;
+pub(crate) mod throttle;
 pub(crate) mod tier;
 pub(crate) mod trace;
 pub(crate) mod transfer;

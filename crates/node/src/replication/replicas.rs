@@ -20,6 +20,7 @@ use crate::replication::partition::Partition;
 use crate::replication::partition::{Directory, TopicHandle};
 use crate::replication::shard::Shards;
 use crate::replication::tier::Tier;
+use crate::replication::transfer::OutgoingSnapshots;
 
 /// Retry delay for a read of damaged data, to allow for a leader change or repair.
 const RETRY_DAMAGED: Duration = Duration::from_millis(100);
@@ -34,6 +35,7 @@ pub(crate) struct LocalReplicas {
     pub(crate) shards: Arc<Shards>,
     pub(crate) clock: Arc<Clock>,
     pub(crate) damage: Arc<Damage>,
+    pub(crate) outgoing_snapshots: Arc<OutgoingSnapshots>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) tier: Arc<Tier>,
     pub(crate) handover: Arc<Handover>,

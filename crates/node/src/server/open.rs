@@ -34,7 +34,15 @@ pub(super) async fn open_store(
         let (disk, dir) = (Arc::clone(&disk), config.storage.data_dir.clone());
         let attempt = options.clone();
         let opened = tokio::task::spawn_blocking(move || {
-            Store::open(disk, &dir, attempt).inspect(|opened| opened.store.measure_space())
+            let opened = Store::open(disk, &dir, attempt)?;
+            opened.store.measure_space();
+            match opened.store.resize_journal() {
+                Err(error @ StorageError::StorageFull { .. }) => {
+                    tracing::warn!(%error, "the journal keeps its size, because storage.journal_bytes does not fit");
+                }
+                resized => resized?,
+            }
+            Ok(opened)
         })
         .await;
         match opened.map_err(|error| Error::Start(error.to_string()))? {
@@ -92,6 +100,7 @@ fn options(config: &BrokerConfig) -> StoreOptions {
         compaction_bytes_per_second: config.compaction.rate.0,
         follower_cache_bytes: Some(config.storage.follower_cache_bytes.0),
         pool_bytes: config.storage.pool_bytes.0,
+        snapshot_bytes_min: (config.cluster.transfer_rate.0 / 5 * 4).clamp(1 << 20, 64 << 20),
         spare_bytes: SPARE_BYTES,
         alone,
         tiered: !config.tier.url.is_empty(),

@@ -129,7 +129,7 @@ impl PeerCalls {
             let session = Session::new(&node, Caller::forwarded(request.caller));
             return calls::perform(&session, &request.method, request.payload).await;
         };
-        let throttle = |data: &[u8]| node.outgoing_snapshots.throttle(data.len() as u64);
+        let throttle = |data: &[u8]| node.replicas.shards.throttle.wait(data.len() as u64, false);
         match inbound {
             Inbound::Register(identity, encode) => {
                 register(&node.metadata, &node.topology, &identity)
@@ -534,8 +534,12 @@ impl PeerHandler for PeerCalls {
             ApiError::new(Reason::NotLeader, "the replica is no longer on this broker")
         })?;
         let (group, replica, to) = (request.group, log.spec().replica, request.to);
-        let response = node.outgoing_snapshots.respond(log, request).await?;
-        if node.outgoing_snapshots.should_notify(group, to) {
+        let response = node
+            .replicas
+            .outgoing_snapshots
+            .respond(log, request)
+            .await?;
+        if node.replicas.outgoing_snapshots.should_notify(group, to) {
             let work = Work::SnapshotSendActive { replica, node: to };
             node.replicas.shards.submit(replica, work);
         }

@@ -216,11 +216,19 @@ impl BaseComponents {
             ..pb::PeerIdentity::default()
         };
         let identity = Identity::new(identity, data, boot, Arc::clone(&topology));
-        let shards = Shards::start(count, timing(&config), metrics, &topology, clock, lifecycle)
-            .map_err(|error| Error::System {
-                what: "starting the shard threads",
-                why: error.to_string(),
-            })?;
+        let shards = Shards::start(
+            count,
+            timing(&config),
+            config.cluster.transfer_rate.0,
+            metrics,
+            &topology,
+            clock,
+            lifecycle,
+        )
+        .map_err(|error| Error::System {
+            what: "starting the shard threads",
+            why: error.to_string(),
+        })?;
         Ok(BaseComponents {
             tls,
             lifecycle: Arc::clone(lifecycle),
@@ -412,6 +420,7 @@ impl BaseComponents {
             clock: Arc::clone(&self.clock),
             metadata: Arc::clone(&metadata),
             damage: Arc::default(),
+            outgoing_snapshots: Arc::new(OutgoingSnapshots::new(&self.shards.throttle)),
             handover: Handover::new(config.shutdown.drain_timeout.duration()),
             tier: Arc::new(Tier::new(&config, tier, &cluster_id)),
             metrics: Arc::clone(metrics),
@@ -447,10 +456,6 @@ impl BaseComponents {
             addresses: self.addresses.clone(),
             cluster_id,
             forwarded_polls: Semaphore::new(FORWARDED_POLLS_MAX),
-            outgoing_snapshots: Arc::new(OutgoingSnapshots::new(
-                config.cluster.transfer_rate.0,
-                Arc::clone(metrics),
-            )),
             tracing: Tracing::new(&config),
             connected: Arc::default(),
             activity: ClientActivity::default(),

@@ -31,14 +31,8 @@ pub(super) fn start(node: &Arc<Node>, identity: &Arc<Identity>) -> Vec<JoinHandl
             clocks::run(replicas.clone(), config.clone(), lifecycle.clone(), task)
         }),
         lifecycle.spawn("reconciliation", |task| {
-            let state = control::Reconciler::new(
-                controller,
-                replicas,
-                identity,
-                config,
-                &node.outgoing_snapshots,
-                &node.addresses,
-            );
+            let state =
+                control::Reconciler::new(controller, replicas, identity, config, &node.addresses);
             state.run(task)
         }),
         lifecycle.spawn("disk-space", |task| {
@@ -48,7 +42,12 @@ pub(super) fn start(node: &Arc<Node>, identity: &Arc<Identity>) -> Vec<JoinHandl
             repair::run(controller.clone(), replicas.clone(), task)
         }),
         lifecycle.spawn_once("segment-scan", |task| {
-            repair::scan_segments(replicas.damage.clone(), replicas.store.clone(), task)
+            repair::scan::run(
+                replicas.damage.clone(),
+                replicas.store.clone(),
+                config.storage.checkpoint_bytes.0,
+                task,
+            )
         }),
         lifecycle.spawn("groups", |task| groups::run(node.groups.clone(), task)),
         lifecycle.spawn("group-lag", |task| {

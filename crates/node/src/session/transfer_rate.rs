@@ -11,7 +11,7 @@ const RATE_MIN: u64 = 64 << 10;
 impl Session {
     /// The rate that replaces this broker's `cluster.transfer_rate`, in bytes per second.
     pub fn throttled_transfer_rate(&self) -> Option<u64> {
-        *self.node.outgoing_snapshots.throttled_rate.lock()
+        *self.node.replicas.shards.throttle.throttled_rate.lock()
     }
 
     /// Sets or removes the [`Session::throttled_transfer_rate`].
@@ -22,7 +22,7 @@ impl Session {
         self.allow(Operation::AlterConfigs, Resource::Cluster)?;
         let rate = rate.map(|rate| rate.max(RATE_MIN));
         let previous = std::mem::replace(
-            &mut *self.node.outgoing_snapshots.throttled_rate.lock(),
+            &mut *self.node.replicas.shards.throttle.throttled_rate.lock(),
             rate,
         );
         let change = self.begin_change("ThrottleTransfers", || {

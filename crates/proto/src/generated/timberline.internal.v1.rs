@@ -2049,6 +2049,9 @@ pub struct SnapshotRequest {
     /// With `ended`: the snapshot does not fit on the follower's disk.
     #[prost(bool, tag = "11")]
     pub lacks_space: bool,
+    /// With `segment`: the number of leading segments that the follower has stored.
+    #[prost(uint32, tag = "12")]
+    pub delivered: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotResponse {
@@ -2056,6 +2059,9 @@ pub struct SnapshotResponse {
     pub manifest: ::core::option::Option<SnapshotManifest>,
     #[prost(bytes = "bytes", tag = "2")]
     pub data: ::prost::bytes::Bytes,
+    /// The data is not background work, because a commit waits for it or it offsets new writes.
+    #[prost(bool, tag = "3")]
+    pub is_urgent: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotManifest {
@@ -3675,6 +3681,12 @@ pub struct SpaceSummary {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// By operation ID. The empty key has the sum, which includes repairs.
+    #[prost(map = "string, message", tag = "4")]
+    pub progress: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        super::super::v1::CopyProgress,
+    >,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DiskReport {
@@ -3689,6 +3701,9 @@ pub struct DiskReport {
     /// The broker keeps losing its leadership, and should not get it back yet.
     #[prost(bool, tag = "5")]
     pub is_unstable: bool,
+    /// The bytes that each receiver of a snapshot from this broker still lacks, by replica ID.
+    #[prost(map = "uint64, uint64", tag = "6")]
+    pub backlogs: ::std::collections::HashMap<u64, u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplicaSize {

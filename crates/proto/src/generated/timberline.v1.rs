@@ -2315,6 +2315,21 @@ pub struct ClusterInfoResponse {
     /// Absent if the controller has not reported it recently.
     #[prost(message, optional, tag = "14")]
     pub repair_room: ::core::option::Option<RepairRoom>,
+    /// All moves and repairs together. Absent if there are none, or the controller has not reported them
+    /// recently.
+    #[prost(message, optional, tag = "15")]
+    pub copy_progress: ::core::option::Option<CopyProgress>,
+}
+/// An estimate of how far replicas have been copied. A new controller counts from 0.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyProgress {
+    #[prost(int64, tag = "1")]
+    pub done_bytes: i64,
+    #[prost(int64, tag = "2")]
+    pub total_bytes: i64,
+    /// Absent while the remainder is not known to shrink.
+    #[prost(int64, optional, tag = "3")]
+    pub remaining_ms: ::core::option::Option<i64>,
 }
 /// Two brokers without a connection to each other.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -164,6 +164,7 @@ impl<O: Host> Replica<O> {
         let before = std::mem::replace(&mut self.last_in_sync_check, now);
         // A new leader has no commit index from a previous check in its term.
         let committed = if before.0 == now.0 { before.1 } else { now.1 };
+        self.check_pacing(committed, context.now.at);
         let node = self.group.node();
         let membership = self.group.membership();
         let peers = self.group.peers();

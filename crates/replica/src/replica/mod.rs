@@ -5,9 +5,10 @@
 //!
 //! This module handles iterations, ticks, messages, rolling, retention and recovery from a full
 //! disk. Submodules: `append` (proposals), `missing` (expected retries), `responses`, `leadership`,
-//! `members`, `snapshots` and `transactions`.
+//! `members`, `catch_up`, `snapshots` and `transactions`.
 
 mod append;
+mod catch_up;
 mod leadership;
 mod members;
 mod missing;
@@ -78,6 +79,8 @@ pub struct Replica<O: Host> {
     trimming_to: Option<i64>,
     /// A snapshot is being pulled.
     pulling: bool,
+    /// The last offer that arrived meanwhile.
+    next_offer: Option<Box<crate::OfferedSnapshot>>,
     /// The log's tail has been marked as lost.
     end_is_lost: bool,
     /// Term and commit index at the last in-sync check.
@@ -91,6 +94,7 @@ pub struct Replica<O: Host> {
     transferred_in: u64,
     /// Pending snapshot offers and their times. Unused offers are repeated.
     offered: Vec<(NodeId, Instant)>,
+    pacing: catch_up::Pacing,
 }
 
 impl<O: Host> Replica<O> {
@@ -108,12 +112,14 @@ impl<O: Host> Replica<O> {
             missing: Missing::default(),
             trimming_to: None,
             pulling: false,
+            next_offer: None,
             end_is_lost: false,
             last_in_sync_check: (0, 0),
             last_index_at_election: 0,
             disk_error_transfers: None,
             transferred_in: 0,
             offered: Vec::new(),
+            pacing: catch_up::Pacing::default(),
         }
     }
 
@@ -178,6 +184,7 @@ impl<O: Host> Replica<O> {
         let rose = self
             .group
             .run_iteration(self.entry_time_ms(context), &mut context.outbox.output);
+        self.release_permits();
         self.offer(context);
         self.post(context.outbox);
         let leadership = self.current_leadership();
@@ -322,16 +329,6 @@ impl<O: Host> Replica<O> {
     pub(crate) fn lagging_followers(&self) -> impl Iterator<Item = (i32, NodeId)> {
         let nodes = self.group.lagging_followers();
         nodes.filter_map(|node| Some((self.broker_of(node)?, node)))
-    }
-
-    /// The next entries for a follower.
-    pub(crate) fn next_entries(
-        &mut self,
-        node: NodeId,
-        max_bytes: usize,
-        output: &mut Output,
-    ) -> Option<Envelope> {
-        self.group.next_entries(node, max_bytes, output)
     }
 
     /// A follower's missing entries, if small enough for the priority connection.

@@ -42,10 +42,10 @@ impl<O: Host> Replica<O> {
         mark: SnapshotMark,
         host: &mut O,
     ) {
-        if term < self.group.term() || std::mem::replace(&mut self.pulling, true) {
+        if term < self.group.term() {
             return;
         }
-        host.pull(OfferedSnapshot {
+        let offered = OfferedSnapshot {
             log: Arc::clone(self.log()),
             broker,
             from,
@@ -53,7 +53,11 @@ impl<O: Host> Replica<O> {
             node: self.group.node(),
             tag: self.group.tag(),
             mark,
-        });
+        };
+        match std::mem::replace(&mut self.pulling, true) {
+            true => self.next_offer = Some(Box::new(offered)),
+            false => host.pull(offered),
+        }
     }
 
     /// Installs the result of a download.
@@ -65,7 +69,14 @@ impl<O: Host> Replica<O> {
         host: &mut O,
     ) {
         self.pulling = false;
-        let Some(staged) = staged else { return };
+        let next = self.next_offer.take().filter(|next| next.term > term);
+        let Some(staged) = staged else {
+            // A new leader may be unable to commit until it repeats its offer.
+            if let Some(next) = next {
+                self.pull(next.broker, next.from, next.term, next.mark, host);
+            }
+            return;
+        };
         if let Err(error) = self.group.install(from, term, *staged) {
             self.failed(Fault::Install(Box::new(error)), host);
         }

@@ -9,10 +9,11 @@ use std::sync::Arc;
 
 use timberline_record::BatchHeader;
 
+use crate::budget::REQUEST_BYTES;
 use crate::bugs::Bug;
 use crate::disk::DiskFile;
 use crate::error::{Error, Result, full_or};
-use crate::files::segment::{PAGE, Segment};
+use crate::files::segment::Segment;
 use crate::format::effects::{Effects, Payload};
 use crate::format::file_header::{FIRST_FRAME, FileHeader};
 use crate::format::footer::Footer;
@@ -26,15 +27,10 @@ use crate::ids::FileId;
 use crate::raft::RaftLog;
 use crate::raft::compacted::Claim;
 use crate::segments::SegmentSpan;
-use crate::snapshot::install::{create, remove};
+use crate::snapshot::install::{create, remove, write_back};
 
 /// Bytes of free space reserved for producers, capped at the segment size.
 const RESERVED_FREE_BYTES: u64 = 32 << 20;
-/// Bytes per write and write-back. Journal syncs queue after these writes.
-const WRITE_CHUNK_BYTES: u64 = 256 << 10;
-/// Bytes written between syncs. Limits dirty data in the page cache. Each sync also commits the
-/// file system's journal.
-const SYNC_INTERVAL_BYTES: u64 = 16 << 20;
 
 pub(super) struct Output {
     log: Arc<RaftLog>,
@@ -120,14 +116,10 @@ impl Output {
         self.buffer.extend_from_slice(&header.encode());
         self.buffer.extend_from_slice(batch);
         self.buffer.resize(self.buffer.len().next_multiple_of(8), 0);
-        if self.buffer.len() as u64 >= WRITE_CHUNK_BYTES {
+        if self.buffer.len() as u64 >= REQUEST_BYTES {
             let from = self.written;
             self.flush()?;
-            if from / SYNC_INTERVAL_BYTES == self.written / SYNC_INTERVAL_BYTES {
-                // Write back only full pages; a partial page would be written twice.
-                self.file
-                    .start_write_back(from / PAGE * PAGE, self.written / PAGE * PAGE);
-            } else {
+            if write_back(&self.log.shared, &*self.file, from..self.written)? {
                 self.sync()?;
             }
         }

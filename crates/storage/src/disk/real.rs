@@ -403,7 +403,15 @@ impl DiskFile for RealFile {
     }
 
     fn start_write_back(&self, from: u64, to: u64) {
-        mapping::start_write_back(&self.file, from, to);
+        let _ = mapping::write_back(&self.file, from, to, false);
+    }
+
+    fn write_back(&self, from: u64, to: u64) -> io::Result<()> {
+        match mapping::write_back(&self.file, from, to, true) {
+            // Some sandboxes lack the system call.
+            Err(error) if error.kind() == ErrorKind::Unsupported => self.sync(),
+            other => other,
+        }
     }
 
     fn uncached_parts(&self, range: Range<u64>, step: usize) -> Vec<Range<u64>> {

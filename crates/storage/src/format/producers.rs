@@ -12,6 +12,7 @@
 //! A transaction marker clears the producer's batches and retains only the next sequence, so a
 //! reused sequence is not treated as a duplicate.
 
+pub(crate) mod delta;
 mod encoding;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,6 +5,7 @@
 
 use std::ops::Range;
 
+use crate::budget;
 use crate::disk::{DiskFile, SECTOR};
 use crate::error::{Error, FrameFault, Result, is_unreadable};
 use crate::format::frame::{FRAME_HEADER_LEN, FrameHeader};
@@ -197,6 +198,7 @@ impl<'a> FrameScan<'a> {
         let ahead = match self.end <= SMALL_FILE_BYTES {
             _ if pos < self.exact_below => return len,
             _ if len >= LARGE_FRAME_BYTES && !self.from_device => 0,
+            true if budget::is_pacing() => budget::REQUEST_BYTES as usize,
             true => SMALL_READ_AHEAD,
             false => READ_AHEAD,
         };
@@ -207,15 +209,12 @@ impl<'a> FrameScan<'a> {
     fn fill(&mut self, pos: u64, len: usize) -> Result<bool> {
         self.buf.resize(len, 0);
         self.buf_at = pos;
-        let read = if self.from_device {
-            self.file.read_device_at(pos, &mut self.buf)
-        } else {
-            if let Some(hook) = &mut self.before_read {
-                hook(pos..pos + len as u64);
-            }
-            self.file.read_at(pos, &mut self.buf)
-        };
-        match read {
+        if !self.from_device
+            && let Some(hook) = &mut self.before_read
+        {
+            hook(pos..pos + len as u64);
+        }
+        match budget::read(self.file, pos..self.end, &mut self.buf, self.from_device) {
             Ok(read) => {
                 self.buf.truncate(read);
                 Ok(true)

@@ -4,6 +4,8 @@
 //! Two files are written alternately, each with a generation and a checksum. Recovery uses the
 //! intact one with the higher generation. See `docs/storage-format.md` for the layout.
 
+pub(crate) mod incremental;
+
 use std::sync::Arc;
 
 use uuid::Uuid;
@@ -27,7 +29,9 @@ const PLAIN: u32 = 2;
 const WITH_TRANSACTIONS: u32 = 3;
 /// The checkpoint table version with compaction but without tiered storage.
 const WITH_COMPACTION: u32 = 4;
-const VERSION: u32 = 5;
+const WITH_TIERING: u32 = 5;
+/// The version of a file with a series of changes; see [`incremental`].
+const VERSION: u32 = 6;
 /// The size in bytes of the header, which holds the magic number, version, checksum and length.
 const HEAD_LEN: usize = 24;
 
@@ -105,9 +109,23 @@ pub(crate) struct Table {
 }
 
 impl Table {
+    /// About the size of [`Table::encode`].
+    pub(crate) fn estimated_bytes(&self) -> u64 {
+        let rows = self.replicas.iter();
+        rows.map(|row| {
+            (256 + row.files.len() * (LogPosition::LEN + 17) + row.producers.len()) as u64
+        })
+        .sum()
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(4096 + self.replicas.len() * 320);
-        out.resize(HEAD_LEN, 0);
+        let version = version_for(&self.replicas);
+        encode_checked(MAGIC, version, |out| {
+            self.encode_body(version, &self.replicas, out)
+        })
+    }
+
+    fn encode_body(&self, version: u32, rows: &[TableReplica], out: &mut Vec<u8>) {
         out.u64(self.generation);
         out.uuid(self.directory);
         out.u64(self.boot);
@@ -116,18 +134,10 @@ impl Table {
         out.u64(self.journal_bytes);
         out.u64(self.next_file);
         out.u8(u8::from(self.clean));
-        out.u32(self.replicas.len() as u32);
-        let version = version_for(&self.replicas);
-        for replica in &self.replicas {
-            replica.encode(version, &mut out);
+        out.u32(rows.len() as u32);
+        for row in rows {
+            row.encode(version, out);
         }
-        let mut head = Vec::with_capacity(HEAD_LEN);
-        head.raw(MAGIC);
-        head.u32(version);
-        head.u32(versioned_crc(version, &out[HEAD_LEN..]));
-        head.u64(out.len() as u64);
-        out[..HEAD_LEN].copy_from_slice(&head);
-        out
     }
 
     fn decode(version: u32, body: &[u8]) -> Result<Table, Malformed> {
@@ -205,6 +215,9 @@ impl Table {
         let Some((version, body)) = read_checked(slot, MAGIC, context, from_cache)? else {
             return Ok(None);
         };
+        if version == VERSION {
+            return incremental::read(slot, &body, from_cache);
+        }
         Table::decode(version, &body)
             .map(Some)
             .map_err(|m| Error::corrupt("the checkpoint table", m.0))
@@ -225,17 +238,11 @@ impl TableReplica {
     /// Encodes a snapshot install file, which holds its file ID and this row in the checkpoint
     /// table's format and version.
     pub(crate) fn encode_install(&self, file: FileId) -> Vec<u8> {
-        let mut body = Vec::with_capacity(1024);
-        body.u64(file.0);
         let version = version_for(std::slice::from_ref(self));
-        self.encode(version, &mut body);
-        let mut out = Vec::with_capacity(HEAD_LEN + body.len());
-        out.raw(INSTALL_MAGIC);
-        out.u32(version);
-        out.u32(versioned_crc(version, &body));
-        out.u64((HEAD_LEN + body.len()) as u64);
-        out.raw(&body);
-        out
+        encode_checked(INSTALL_MAGIC, version, |out| {
+            out.u64(file.0);
+            self.encode(version, out);
+        })
     }
 
     /// Reads an install file from the device. Returns `None` if it is damaged.
@@ -378,7 +385,7 @@ fn version_for(replicas: &[TableReplica]) -> u32 {
                 .is_some_and(|file| file.kind.is_compacted())
     };
     if replicas.iter().any(|row| row.tier.index > 0) {
-        return VERSION;
+        return WITH_TIERING;
     }
     if replicas.iter().any(is_compacted) {
         return WITH_COMPACTION;
@@ -388,6 +395,19 @@ fn version_for(replicas: &[TableReplica]) -> u32 {
         true => WITH_TRANSACTIONS,
         false => PLAIN,
     }
+}
+
+/// Encodes a checksummed file.
+fn encode_checked(magic: &[u8; 8], version: u32, body: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+    let mut out = vec![0; HEAD_LEN];
+    body(&mut out);
+    let mut head = Vec::with_capacity(HEAD_LEN);
+    head.raw(magic);
+    head.u32(version);
+    head.u32(versioned_crc(version, &out[HEAD_LEN..]));
+    head.u64(out.len() as u64);
+    out[..HEAD_LEN].copy_from_slice(&head);
+    out
 }
 
 /// Returns the version and body of a checksummed file, or `None` if it is damaged.

@@ -1,6 +1,6 @@
 //! The positions at which a snapshot can end, and the pins that retain its segments.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -43,11 +43,24 @@ pub(crate) struct SegmentPin {
     /// Set when the pin is released, for example for exceeding the size limit. Its segments may
     /// then be deleted.
     pub(crate) released: AtomicBool,
+    /// Segments that start before this index are not retained.
+    from_index: AtomicU64,
     /// The sorted IDs of segments to retain even if compaction replaces them.
     files: Vec<FileId>,
     /// Set once a checkpoint has kept an obsolete segment for this pin.
     defers_deletion: AtomicBool,
     shared: Arc<Shared>,
+}
+
+impl SegmentPin {
+    /// Stops retaining the segments that start before `index`.
+    pub(crate) fn advance(&self, index: u64) {
+        if self.from_index.fetch_max(index, Ordering::AcqRel) < index
+            && self.defers_deletion.swap(false, Ordering::AcqRel)
+        {
+            self.shared.want_checkpoint();
+        }
+    }
 }
 
 impl Drop for SegmentPin {
@@ -61,7 +74,7 @@ impl Drop for SegmentPin {
 /// The pins on a log's segments. Each extends to the last segment, so only its start matters.
 #[derive(Debug, Default)]
 pub(crate) struct Pins {
-    pins: Vec<(u64, Weak<SegmentPin>)>,
+    pins: Vec<Weak<SegmentPin>>,
 }
 
 impl Pins {
@@ -71,7 +84,7 @@ impl Pins {
         held: &[Arc<Segment>],
     ) -> Option<Arc<SegmentPin>> {
         let first_index = held.first()?.first.index;
-        self.pins.retain(|(_, pin)| pin.strong_count() > 0);
+        self.pins.retain(|pin| pin.strong_count() > 0);
         if self.pins.len() >= SNAPSHOTS_MAX {
             return None;
         }
@@ -79,35 +92,38 @@ impl Pins {
         files.sort_unstable();
         let pin = Arc::new(SegmentPin {
             released: AtomicBool::new(false),
+            from_index: first_index.into(),
             files,
             defers_deletion: AtomicBool::new(false),
             shared: Arc::clone(shared),
         });
-        self.pins.push((first_index, Arc::downgrade(&pin)));
+        self.pins.push(Arc::downgrade(&pin));
         Some(pin)
     }
 
     /// Whether a snapshot pins the obsolete segment that starts at `first_index`.
     pub(super) fn keep_obsolete(&self, first_index: u64) -> bool {
-        self.defer_deletion(|from, _| from <= first_index)
+        self.defer_deletion(first_index, |_| true)
     }
 
     /// Whether a snapshot includes this replaced segment.
-    pub(super) fn keep_replaced(&self, file: FileId) -> bool {
-        self.defer_deletion(|_, pin| pin.files.binary_search(&file).is_ok())
+    pub(super) fn keep_replaced(&self, file: &Segment) -> bool {
+        self.defer_deletion(file.first.index, |pin| {
+            pin.files.binary_search(&file.id).is_ok()
+        })
     }
 
-    /// Whether any pin matches. The first one will request a checkpoint when it is dropped.
-    fn defer_deletion(&self, matches: impl Fn(u64, &SegmentPin) -> bool) -> bool {
-        let mut pins = self.pins.iter();
-        pins.find_map(|(from, pin)| pin.upgrade().filter(|pin| matches(*from, pin)))
+    /// Whether any pin matches. The first one will request a checkpoint when it advances or is dropped.
+    fn defer_deletion(&self, first_index: u64, matches: impl Fn(&SegmentPin) -> bool) -> bool {
+        let mut pins = self.pins.iter().filter_map(Weak::upgrade);
+        pins.find(|pin| pin.from_index.load(Ordering::Acquire) <= first_index && matches(pin))
             .inspect(|pin| pin.defers_deletion.store(true, Ordering::Release))
             .is_some()
     }
 
     /// Releases all pins.
     pub(super) fn release(&mut self) {
-        for (_, pin) in self.pins.drain(..) {
+        for pin in self.pins.drain(..) {
             if let Some(pin) = pin.upgrade() {
                 pin.released.store(true, Ordering::Release);
             }
@@ -116,14 +132,9 @@ impl Pins {
 }
 
 impl RaftLog {
-    /// Whether an empty replica gets a snapshot however small this log is.
-    pub fn prefers_snapshots(&self) -> bool {
-        self.prefers_snapshots.load(Ordering::Relaxed)
-    }
-
-    /// Sets [`RaftLog::prefers_snapshots`], which is not stored.
-    pub fn set_prefers_snapshots(&self, prefers: bool) {
-        self.prefers_snapshots.store(prefers, Ordering::Relaxed);
+    /// See [`crate::StoreOptions::snapshot_bytes_min`].
+    pub fn snapshot_bytes_min(&self) -> u64 {
+        self.shared.options.snapshot_bytes_min
     }
 
     /// The latest entry at which a snapshot can end, if any. Performs no I/O. Older boundaries are
@@ -181,6 +192,7 @@ impl RaftLog {
                 state.tail.index
             )));
         }
+        state.seals.boundary_wanted = Some(index);
         let exists = self.newest_sealed(&state);
         if exists.is_some_and(|sealed| sealed.last.index >= index) {
             return Ok(());

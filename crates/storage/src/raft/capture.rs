@@ -89,7 +89,7 @@ impl RaftLog {
         }
         let start = self.evictable_below();
         let is_held = |f: &Arc<Segment>| {
-            state.pins.keep_replaced(f.id) && !self.shared.has_bug(Bug::DeleteReplaced)
+            state.pins.keep_replaced(f) && !self.shared.has_bug(Bug::DeleteReplaced)
         };
         let (replaced, mut deletable): (Vec<_>, Vec<_>) = std::mem::take(&mut state.dead)
             .into_iter()
@@ -125,8 +125,10 @@ impl RaftLog {
             .chain(&state.dead)
             .map(|f| f.end())
             .sum();
+        // A transfer gives way before clients' records are rejected.
+        let margin = self.shared.space.get().margin_bytes;
         if retained_bytes > self.shared.options.pinned_bytes_max
-            || retained_bytes > 0 && !self.shared.has_room(0, Margin::Half)
+            || retained_bytes > 0 && !self.shared.has_room(margin, Margin::Whole)
         {
             state.pins.release();
             drop_count = below;

@@ -9,7 +9,7 @@ use super::{LogState, RaftLog};
 use crate::Ages;
 use crate::error::{Error, Result, full_or};
 use crate::files::bad_sectors::is_blocked;
-use crate::files::segment::{PAGE, Segment, WINDOW_BYTES_MAX};
+use crate::files::segment::{PAGE, Segment};
 use crate::files::spare::Allowance;
 use crate::format::footer::Footer;
 use crate::format::index::SparseIndex;
@@ -48,6 +48,8 @@ pub(crate) struct Seals {
     pub(crate) complete: Vec<CompleteSegment>,
     /// The end position and footer state of the newest segment that this process sealed.
     pub(crate) sealed: Option<Sealed>,
+    /// The index from which a snapshot boundary was last requested.
+    pub(crate) boundary_wanted: Option<u64>,
     /// A snapshot boundary in the middle of a segment.
     pub(crate) mid_segment_boundary: Option<MidSegmentBoundary>,
 }
@@ -181,7 +183,22 @@ impl PendingSeal {
     /// Whether sealing would first read a large segment to index it, as it must after a restart.
     pub(crate) fn needs_scan(&self) -> bool {
         let segment = &self.file.segment;
-        !self.was_scanned && segment.end() > WINDOW_BYTES_MAX && segment.index().is_none()
+        !self.was_scanned
+            && segment.end() > crate::budget::REQUEST_BYTES
+            && segment.index().is_none()
+    }
+
+    /// Whether a deletion, a compaction or a snapshot waits for this seal.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.file.last.next_offset <= self.log.evictable_below()
+            || self.log.compaction().is_due()
+            || self
+                .log
+                .state
+                .lock()
+                .seals
+                .boundary_wanted
+                .is_some_and(|index| index <= self.file.last.index)
     }
 
     /// Builds the segment's index. [`PendingSeal::run`] tries again after an error. Blocking.

@@ -1,6 +1,7 @@
 //! Log tests on an in-memory disk, with manually driven group commits.
 
 mod cache;
+mod checkpoints;
 mod deletion;
 mod large;
 mod raft;

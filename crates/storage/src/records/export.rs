@@ -104,7 +104,12 @@ impl Export {
     ///
     /// # Errors
     /// [`Error::Damaged`], which also quarantines the range so that it is repaired; I/O errors.
-    pub fn read(&mut self, mut each: impl FnMut(&FrameHeader, &[u8]) -> bool) -> Result<bool> {
+    pub fn read(&mut self, each: impl FnMut(&FrameHeader, &[u8]) -> bool) -> Result<bool> {
+        let budget = self.records.segments.shared.budget.clone();
+        budget.run(|| self.read_batches(each))
+    }
+
+    fn read_batches(&mut self, mut each: impl FnMut(&FrameHeader, &[u8]) -> bool) -> Result<bool> {
         let (segments, segment) = (&self.records.segments, &self.span.segment);
         let mut pos = match self.pos {
             Some(pos) => pos,

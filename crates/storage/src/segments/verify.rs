@@ -23,6 +23,7 @@ pub struct ColdRead {
     task: ColdTask,
     /// The segment's count of verifications when the read was found to be necessary.
     verifications: u64,
+    is_background: bool,
 }
 
 #[derive(Debug)]
@@ -33,11 +34,24 @@ pub(crate) enum ColdTask {
 }
 
 impl ColdRead {
+    /// Sets whether the read keeps to the [`crate::IoBudget`].
+    #[must_use]
+    pub fn in_background(self, is_background: bool) -> ColdRead {
+        ColdRead {
+            is_background,
+            ..self
+        }
+    }
+
     /// Verifies the range, after which the caller retries the read. Blocking.
     ///
     /// # Errors
     /// I/O errors. Damage is reported by the next read instead.
     pub fn run(self) -> Result<()> {
+        if self.is_background {
+            let budget = Arc::clone(&self.segments.shared.budget);
+            return budget.run(|| self.in_background(false).run());
+        }
         let done = match self.task {
             ColdTask::LoadIndex => self.segments.load_index(&self.segment).map(|_| ()),
             ColdTask::RebuildIndex => self.segments.rebuild_index(&self.segment).map(|_| ()),
@@ -67,6 +81,7 @@ impl SegmentList {
         ColdRead {
             segments: self.clone(),
             verifications: segment.verified.count(),
+            is_background: false,
             segment,
             task,
         }

@@ -21,6 +21,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
+use crate::budget::REQUEST_BYTES;
 use crate::bugs::Bug;
 use crate::disk::{DiskFile, OpenMode};
 use crate::error::{Error, Result, full_or};
@@ -43,9 +44,9 @@ use crate::format::terms::TermRuns;
 use crate::ids::FileId;
 use crate::raft::RaftLog;
 
-/// Staged bytes between syncs. Journal syncs queue after these syncs: 4 MiB doubled the p99
-/// acknowledgement latency during a rebuild, and a single sync raised it a hundredfold.
-pub(crate) const SYNC_INTERVAL_BYTES: u64 = 256 << 10;
+/// Bytes written to a new file between syncs, which limits dirty data in the page cache. Each sync
+/// also commits the file system's journal.
+const SYNC_INTERVAL_BYTES: u64 = 16 << 20;
 
 /// The parts of a segment that have not been received.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,8 +81,6 @@ struct Stage {
     /// The staged file, created when the first bytes arrive.
     open: Option<Staged>,
     received: Ranges,
-    /// Bytes written since the last sync.
-    unsynced: u64,
     checked: Option<VerifiedSegment>,
 }
 
@@ -200,6 +199,7 @@ impl Install {
         }
         self.manifest = manifest;
         self.require_last_footer();
+        self.count_staged();
         Ok(())
     }
 
@@ -226,6 +226,14 @@ impl Install {
                 ranges: stage.received.gaps(FIRST_FRAME, manifest.end()),
             })
             .collect()
+    }
+
+    /// The number of leading segments that are verified and synced.
+    pub fn delivered(&self) -> usize {
+        self.stages
+            .iter()
+            .take_while(|stage| stage.checked.is_some())
+            .count()
     }
 
     /// The number of bytes not yet received.
@@ -261,9 +269,7 @@ impl Install {
             .map_err(|e| full_or(e, bytes.len() as u64, self.io(segment, "writing")))?;
         let stage = &mut self.stages[segment];
         stage.received.add(pos, end);
-        stage.unsynced += bytes.len() as u64;
-        if stage.unsynced >= SYNC_INTERVAL_BYTES {
-            stage.unsynced = 0;
+        if write_back(&shared, &*file, pos..end)? {
             self.sync(segment, &*file)?;
         }
         let stage = &self.stages[segment];
@@ -317,14 +323,18 @@ impl Install {
             return Err(error);
         }
         self.log.shared.space.allocated(end);
-        let opened = self.stages.iter().zip(&self.manifest.segments);
-        let opened = opened.filter(|(stage, _)| stage.open.is_some());
-        let staged = opened.map(|(_, segment)| segment.end()).sum();
-        self.log.space.staged_bytes.store(staged, Ordering::Relaxed);
+        self.count_staged();
         if self.log.shared.has_bug(Bug::StagedLive) {
             journal_staged(&self.log, id, &self.manifest.segments[segment].first);
         }
         Ok(file)
+    }
+
+    fn count_staged(&self) {
+        let opened = self.stages.iter().zip(&self.manifest.segments);
+        let opened = opened.filter(|(stage, _)| stage.open.is_some());
+        let staged = opened.map(|(_, segment)| segment.end()).sum();
+        self.log.space.staged_bytes.store(staged, Ordering::Relaxed);
     }
 
     fn io(&self, segment: usize, context: &str) -> impl FnOnce(std::io::Error) -> Error + use<> {
@@ -652,6 +662,21 @@ pub(crate) fn create(shared: &Shared, path: &std::path::Path) -> Result<Arc<dyn 
     .map_err(|e| full_or(e, 4096, context()))?;
     shared.dirs.changed(&dir);
     Ok(file)
+}
+
+/// Passes the complete requests among newly written bytes to the device. Returns whether a sync is
+/// due.
+pub(crate) fn write_back(
+    shared: &Shared,
+    file: &dyn DiskFile,
+    written: Range<u64>,
+) -> Result<bool> {
+    for request in written.start / REQUEST_BYTES..written.end / REQUEST_BYTES {
+        let from = request * REQUEST_BYTES;
+        let sent = shared.budget.write_back(file, from, from + REQUEST_BYTES);
+        shared.fatal(sent.map_err(Error::io("writing a new segment")))?;
+    }
+    Ok(written.start / SYNC_INTERVAL_BYTES < written.end / SYNC_INTERVAL_BYTES)
 }
 
 /// Removes a staged file. If that fails, the next startup deletes it.

@@ -8,6 +8,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use parking_lot::Mutex;
+
 use crate::bugs::Bug;
 use crate::error::{Error, Result};
 use crate::files::segment::Segment;
@@ -24,13 +26,14 @@ use crate::raft::mid_segment::MidSegmentBoundary;
 /// Maximum bytes returned by one snapshot read.
 pub const SNAPSHOT_READ_MAX: usize = 4 << 20;
 
-/// Sealed segments that are pinned until this value is dropped, or until the bytes retained only
-/// for snapshots exceed [`crate::StoreOptions::pinned_bytes_max`].
+/// Sealed segments that are pinned until they are delivered or this value is dropped. See also
+/// [`crate::StoreOptions::pinned_bytes_max`].
 #[derive(Debug)]
 pub struct Snapshot {
     log: Arc<RaftLog>,
     manifest: SnapshotManifest,
-    files: Vec<Arc<Segment>>,
+    /// Delivered segments are `None`, because an open file keeps its disk space.
+    files: Mutex<Vec<Option<Arc<Segment>>>>,
     /// The in-memory footer, if the snapshot ends mid-segment.
     footer: Option<Vec<u8>>,
     /// The bytes of frames that are left out at the start of the first segment.
@@ -143,7 +146,7 @@ impl Snapshot {
                 segments,
             },
             log: log.clone(),
-            files,
+            files: Mutex::new(files.into_iter().map(Some).collect()),
             footer,
             skipped,
             pin: pinned.pin,
@@ -155,6 +158,15 @@ impl Snapshot {
         &self.manifest
     }
 
+    /// Unpins the first `count` segments, which cannot be read afterwards.
+    pub fn set_delivered(&self, count: usize) {
+        let mut files = self.files.lock();
+        if let Some(Some(next)) = files.get(count) {
+            self.pin.advance(next.first.index);
+            files[..count].fill(None);
+        }
+    }
+
     /// Reads up to `len` bytes at `pos`, limited by [`SNAPSHOT_READ_MAX`] and the segment's end.
     /// The receiver verifies the bytes. Blocking.
     ///
@@ -162,7 +174,7 @@ impl Snapshot {
     /// [`Error::Released`] if the segments are gone; take a new snapshot. [`Error::Refused`] for a
     /// position outside the segment, I/O errors.
     pub fn read(&self, segment: usize, pos: u64, len: usize) -> Result<Vec<u8>> {
-        let (file, manifest) = self.part(segment)?;
+        let (file, manifest) = &self.part(segment)?;
         if pos < FIRST_FRAME || pos > manifest.end() {
             return Err(Error::Refused(format!(
                 "position {pos} is outside the segment"
@@ -171,7 +183,7 @@ impl Snapshot {
         let left = (manifest.end() - pos).min(SNAPSHOT_READ_MAX as u64) as usize;
         let len = len.min(left);
         let made = self.footer.as_deref();
-        let made = made.filter(|_| segment + 1 == self.files.len());
+        let made = made.filter(|_| segment + 1 == self.manifest.segments.len());
         let in_file = match made {
             Some(_) => len.min(manifest.frames_end.saturating_sub(pos) as usize),
             None => len,
@@ -215,7 +227,7 @@ impl Snapshot {
     /// # Errors
     /// [`Error::Damaged`], [`Error::Released`], I/O errors.
     pub fn verify(&self, segment: usize) -> Result<()> {
-        let (file, _) = self.part(segment)?;
+        let (file, _) = &self.part(segment)?;
         self.log
             .segments()
             .rebuild_index(file)
@@ -230,10 +242,11 @@ impl Snapshot {
         }
     }
 
-    fn part(&self, segment: usize) -> Result<(&Arc<Segment>, &SegmentManifest)> {
+    fn part(&self, segment: usize) -> Result<(Arc<Segment>, &SegmentManifest)> {
         let none = || Error::Refused(format!("there is no segment {segment}"));
-        let file = self.files.get(segment).ok_or_else(none)?;
-        if let Some(released) = self.released(file) {
+        let file = self.files.lock().get(segment).cloned().flatten();
+        let file = file.ok_or_else(none)?;
+        if let Some(released) = self.released(&file) {
             return Err(released);
         }
         let manifest = self.manifest.segments.get(segment).ok_or_else(none)?;

@@ -17,7 +17,9 @@ use crate::error::{Error, Result};
 use crate::files::SyncKind;
 use crate::files::segment::Segment;
 use crate::files::spare::Allowance;
+use crate::format::table::incremental::{Incremental, Update};
 use crate::format::table::{Table, TableReplica};
+use crate::raft::unsynced::WriteBack;
 use crate::store::Store;
 use crate::store::group_commit::{self, Journal};
 
@@ -32,6 +34,15 @@ const EARLY_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum interval before an early checkpoint, as a multiple of the last checkpoint's duration.
 const EARLY_INTERVAL_FACTOR: u32 = 20;
 
+/// After a checkpoint with at least this many syncs, deletions wait for a multiple of its duration.
+const POSTPONE_SYNCS_MIN: usize = 32;
+const POSTPONE_FACTOR: u32 = 8;
+const POSTPONE_MAX: Duration = Duration::from_secs(30);
+/// Deletions do not wait while less than 1/N of the disk is free.
+const POSTPONE_FREE_DIVISOR: u64 = 10;
+/// A table is written whole while it is smaller than 1/N of the journal.
+const WHOLE_TABLE_DIVISOR: u64 = 1024;
+
 /// Tracks the latest checkpoint table and the journal range that it covers.
 #[derive(Debug)]
 pub(crate) struct Checkpoints {
@@ -39,6 +50,11 @@ pub(crate) struct Checkpoints {
     /// Which of the two checkpoint table files was written last.
     pub(crate) slot: usize,
     pub(crate) slots: [Arc<dyn DiskFile>; 2],
+    /// What this process has written to each file in the incremental format.
+    pub(crate) incremental: [Option<Incremental>; 2],
+    pub(crate) allows_incremental: bool,
+    /// The number of segments that the last checkpoint synced.
+    pub(crate) last_syncs: usize,
     /// The journal position at which replay starts for the latest checkpoint table.
     pub(crate) replay_from: u64,
     pub(crate) running: bool,
@@ -72,7 +88,40 @@ pub struct CheckpointSync {
     pub(crate) upto: u64,
 }
 
+impl CheckpointSync {
+    pub(crate) fn write_back(&self) -> WriteBack {
+        WriteBack {
+            segment: self.segment.clone(),
+            from: self.segment.synced_pos(),
+            to: self.segment.end(),
+        }
+    }
+}
+
 impl Store {
+    /// Lets checkpoints write table version 6, which older releases cannot read.
+    pub fn allow_incremental_tables(&self) {
+        self.inner.checkpoints.lock().allows_incremental = true;
+    }
+
+    /// Until when a requested checkpoint waits. Each deletion needs two checkpoints, so with many
+    /// active logs they would otherwise run continuously.
+    pub(crate) fn checkpoint_postponed_until(&self, now: Instant) -> Option<Instant> {
+        let ((started, ended), syncs) = {
+            let checkpoints = self.inner.checkpoints.lock();
+            (checkpoints.last, checkpoints.last_syncs)
+        };
+        let until =
+            ended + (POSTPONE_FACTOR * ended.saturating_duration_since(started)).min(POSTPONE_MAX);
+        let space = self.space();
+        let waits = syncs >= POSTPONE_SYNCS_MIN
+            && now < until
+            && space.free_bytes >= space.total_bytes / POSTPONE_FREE_DIVISOR
+            && !self.is_journal_space_low()
+            && !self.checkpoint_is_due(&self.inner.journal.lock());
+        waits.then_some(until)
+    }
+
     pub(crate) fn checkpoint_is_due(&self, journal: &Journal) -> bool {
         let journaled = journal.head - self.inner.checkpoints.lock().replay_from;
         journaled >= journal.ring.len() / 4
@@ -91,10 +140,11 @@ impl Store {
         !checkpoints.running && now.saturating_duration_since(ended) >= distance
     }
 
-    /// Whether the journal is more than half full.
+    /// Whether the journal is more than two thirds full. It is up to half full when a checkpoint
+    /// becomes due.
     pub(crate) fn is_journal_space_low(&self) -> bool {
         let journal = self.inner.journal.lock();
-        (journal.head - journal.tail) * 2 > journal.ring.len()
+        (journal.head - journal.tail) * 3 > journal.ring.len() * 2
     }
 
     /// Starts a checkpoint by capturing the state of all replicas. Returns `None` while another
@@ -139,6 +189,7 @@ impl Store {
             rows.push(capture.row);
         }
         let mut checkpoints = self.inner.checkpoints.lock();
+        checkpoints.last_syncs = unsynced.len();
         if shared.has_bug(Bug::ForgetIdle) {
             let before = std::mem::replace(&mut checkpoints.last_rows, rows.clone());
             rows.retain(|row| {
@@ -235,18 +286,13 @@ impl Store {
             let checkpoints = self.inner.checkpoints.lock();
             1 - checkpoints.slot
         };
-        let file = self.inner.checkpoints.lock().slots[slot].clone();
-        let bytes = checkpoint.table.encode();
-        // Deletions need a checkpoint to complete, so all spare space may be used.
-        let reserve = || Table::reserve(&*file, bytes.len() as u64);
-        if let Err(full @ Error::StorageFull { .. }) = shared.with_spare(Allowance::All, reserve) {
+        let started = Instant::now();
+        if let Err(error) = self.write_table(slot, &checkpoint.table) {
             let mut checkpoints = self.inner.checkpoints.lock();
             checkpoints.running = false;
             checkpoints.removed_segments.extend(checkpoint.deletable);
-            return Err(full);
+            return Err(error);
         }
-        let started = Instant::now();
-        shared.fatal(Table::put(&*file, &bytes))?;
         shared.report_sync(SyncKind::Table, started.elapsed());
         shared
             .captured_durably
@@ -275,6 +321,35 @@ impl Store {
         }
         self.scheduler().wake.notify_one();
         self.delete(due)
+    }
+
+    /// Writes and syncs one of the two table files. A lack of space changes nothing.
+    fn write_table(&self, slot: usize, table: &Table) -> Result<()> {
+        let shared = self.shared();
+        let (file, written, is_allowed) = {
+            let mut checkpoints = self.inner.checkpoints.lock();
+            (
+                checkpoints.slots[slot].clone(),
+                checkpoints.incremental[slot].take(),
+                checkpoints.allows_incremental,
+            )
+        };
+        if is_allowed && table.estimated_bytes() > table.journal_bytes / WHOLE_TABLE_DIVISOR {
+            let update = Update::new(written, table);
+            // The whole table takes less space.
+            if Table::reserve(&*file, update.end()).is_ok() {
+                let written = shared.fatal(update.write(&*file))?;
+                self.inner.checkpoints.lock().incremental[slot] = Some(written);
+                return Ok(());
+            }
+        }
+        let bytes = table.encode();
+        // Deletions need a checkpoint to complete, so all spare space may be used.
+        let reserve = || Table::reserve(&*file, bytes.len() as u64);
+        match shared.with_spare(Allowance::All, reserve) {
+            Err(full @ Error::StorageFull { .. }) => Err(full),
+            _ => shared.fatal(Table::put(&*file, &bytes)),
+        }
     }
 
     /// Deletes the segments that no checkpoint table needs, or moves them to the pool. Also removes

@@ -12,7 +12,7 @@ use crate::store::Store;
 /// Delay before erasing. A busy broker overwrites most of the journal by itself in this time.
 const DELAY: Duration = Duration::from_secs(10);
 /// Bytes erased per step, and the pause between steps. Each step delays a group commit.
-const STEP_BYTES: u64 = 64 << 10;
+pub(super) const STEP_BYTES: u64 = 64 << 10;
 const STEP_PAUSE: Duration = Duration::from_millis(5);
 
 /// The progress of erasure, in absolute journal positions.
@@ -20,6 +20,8 @@ const STEP_PAUSE: Duration = Duration::from_millis(5);
 pub(crate) struct Erasure {
     /// Everything before this position has been erased or overwritten.
     done: u64,
+    /// The value of `done` after the last step.
+    stepped_to: u64,
     /// The end of the current pass, and when its next step is due.
     pass: Option<(u64, Instant)>,
     /// The end of the next pass.
@@ -31,6 +33,7 @@ impl Erasure {
     pub(crate) fn at_startup(head: u64) -> Erasure {
         Erasure {
             done: 0,
+            stepped_to: 0,
             pass: None,
             wanted: head,
         }
@@ -72,10 +75,20 @@ impl Store {
             shared.want_checkpoint();
             return Ok(Some(retry));
         }
-        let len = STEP_BYTES.min(*end - erasure.done);
-        shared.fatal(journal.ring.erase(erasure.done, len))?;
+        // What group commits have overwritten since the last step counts as erased.
+        let len = (erasure.stepped_to + STEP_BYTES)
+            .min(*end)
+            .saturating_sub(erasure.done);
+        if len > 0 {
+            shared.fatal(journal.ring.erase(erasure.done, len))?;
+        }
         erasure.done += len;
-        *due = now + STEP_PAUSE;
+        erasure.stepped_to = erasure.done;
+        *due = now
+            + match shared.budget.is_idle() {
+                true => STEP_PAUSE,
+                false => STEP_PAUSE.max(shared.budget.deferred_pause()),
+            };
         Ok(Some(*due))
     }
 }

@@ -80,6 +80,10 @@ pub struct GroupCommit {
 }
 
 impl GroupCommit {
+    pub(crate) fn size_bytes(&self) -> u64 {
+        self.bytes.len() as u64
+    }
+
     /// The number of records that this commit makes durable, excluding directly synced ones.
     pub(crate) fn records(&self) -> usize {
         self.contributions
@@ -95,6 +99,12 @@ pub struct DirectSync {
     log: Arc<RaftLog>,
     segment: Arc<Segment>,
     upto: u64,
+}
+
+impl DirectSync {
+    pub(crate) fn size_bytes(&self) -> u64 {
+        self.upto.saturating_sub(self.segment.synced_pos())
+    }
 }
 
 /// Pending work for the flusher.

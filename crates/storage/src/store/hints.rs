@@ -1,35 +1,36 @@
-//! Persists the reference time for age calculations. After a restart, it is the only time known not
-//! to be in the future.
+//! Small files whose loss is harmless. Each has one sector, is overwritten in place and never synced.
 //!
-//! The one-sector file is overwritten in place and never synced. If it is missing or torn, the
-//! newest time in the logs is used.
-
-use std::path::PathBuf;
+//! - `time`: the reference time for age calculations. After a restart, it is the only time known not
+//!   to be in the future. Without it, the newest time in the logs is used.
+//! - `scan`: the last segment that the background scan checked. Without it, the scan starts over.
 
 use crate::Ages;
 use crate::disk::OpenMode;
-use crate::error::{Error, Result};
 use crate::format::codec::{Put, Reader, versioned_crc};
+use crate::ids::FileId;
 use crate::store::Store;
 
-/// The file name in the data directory.
-const FILE: &str = "time";
-const MAGIC: &[u8; 8] = b"TBLTIMES";
 const VERSION: u32 = 1;
-const LEN: usize = 32;
+const TIME: Hint<2> = Hint {
+    name: "time",
+    magic: b"TBLTIMES",
+};
+const SCAN: Hint<1> = Hint {
+    name: "scan",
+    magic: b"TBLSCANS",
+};
+
+/// A file with `N` numbers.
+struct Hint<const N: usize> {
+    name: &'static str,
+    magic: &'static [u8; 8],
+}
 
 impl Store {
-    fn time_file(&self) -> PathBuf {
-        self.shared().dir.join(FILE)
-    }
-
     /// Returns the last saved time, or `None` if it is unreadable.
     pub fn saved_ages(&self) -> Option<Ages> {
-        let disk = &self.shared().disk;
-        let file = disk.open(&self.time_file(), OpenMode::ReadOnly).ok()?;
-        let mut bytes = [0; LEN];
-        let read = file.read_at(0, &mut bytes).ok()?;
-        decode(bytes.get(..read)?)
+        TIME.read(self)
+            .map(|[now_ms, since_ms]| Ages { now_ms, since_ms })
     }
 
     /// Queues the time to be saved by the maintenance thread.
@@ -41,45 +42,60 @@ impl Store {
     /// Writes the time queued by [`Store::save_ages`]. Blocking; runs on the maintenance thread.
     pub fn write_ages(&self) {
         let ages = self.scheduler().queue.lock().save.take();
-        if let Some(Err(error)) = ages.map(|ages| self.write(&ages)) {
-            tracing::debug!(%error, "could not save the reference time");
+        if let Some(ages) = ages {
+            TIME.write(self, [ages.now_ms, ages.since_ms]);
         }
     }
 
-    fn write(&self, ages: &Ages) -> Result<()> {
-        let path = self.time_file();
-        let io = || Error::io(format!("writing {}", path.display()));
-        let file = self.shared().disk.open(&path, OpenMode::CreateOrOpen);
-        file.map_err(io())?
-            .write_at(0, &[&encode(ages)])
-            .map_err(io())
+    /// The last segment that the background scan checked, if that is known. Blocking.
+    pub fn scan_position(&self) -> Option<FileId> {
+        SCAN.read(self).map(|[id]| FileId(id as u64))
+    }
+
+    /// Saves [`Store::scan_position`]. Blocking.
+    pub fn save_scan_position(&self, file: FileId) {
+        SCAN.write(self, [file.0 as i64]);
     }
 }
 
-fn encode(ages: &Ages) -> Vec<u8> {
-    let mut fields = Vec::with_capacity(LEN);
-    fields.i64(ages.now_ms);
-    fields.i64(ages.since_ms);
-    let mut out = Vec::with_capacity(LEN);
-    out.raw(MAGIC);
-    out.u32(VERSION);
-    out.u32(versioned_crc(VERSION, &fields));
-    out.raw(&fields);
-    out
-}
-
-fn decode(bytes: &[u8]) -> Option<Ages> {
-    let mut reader = Reader::new(bytes);
-    let magic = reader.raw(8).ok()?;
-    let (version, crc) = (reader.u32().ok()?, reader.u32().ok()?);
-    let is_known_format = magic == MAGIC && version == VERSION;
-    if !is_known_format || versioned_crc(VERSION, bytes.get(16..LEN)?) != crc {
-        return None;
+impl<const N: usize> Hint<N> {
+    fn read(&self, store: &Store) -> Option<[i64; N]> {
+        let file = store
+            .shared()
+            .disk
+            .open(&store.dir().join(self.name), OpenMode::ReadOnly)
+            .ok()?;
+        let mut bytes = vec![0; 16 + 8 * N];
+        let read = file.read_at(0, &mut bytes).ok()?;
+        self.decode(bytes.get(..read)?)
     }
-    Some(Ages {
-        now_ms: reader.i64().ok()?,
-        since_ms: reader.i64().ok()?,
-    })
+
+    fn write(&self, store: &Store, values: [i64; N]) {
+        let file = store
+            .shared()
+            .disk
+            .open(&store.dir().join(self.name), OpenMode::CreateOrOpen);
+        if let Err(error) = file.and_then(|file| file.write_at(0, &[&self.encode(values)])) {
+            tracing::debug!(%error, file = self.name, "could not write an optional file");
+        }
+    }
+
+    fn encode(&self, values: [i64; N]) -> Vec<u8> {
+        let fields = values.map(i64::to_le_bytes).concat();
+        let mut out = self.magic.to_vec();
+        out.u32(VERSION);
+        out.u32(versioned_crc(VERSION, &fields));
+        out.raw(&fields);
+        out
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Option<[i64; N]> {
+        let (mut reader, mut values) = (Reader::new(bytes.get(16..)?), [0; N]);
+        for value in &mut values {
+            *value = reader.i64().ok()?;
+        }
+        (self.encode(values) == bytes).then_some(values)
+    }
 }
 
 #[cfg(test)]
@@ -113,12 +129,12 @@ mod tests {
         drop(opened);
         let opened = open(&disk);
         assert_eq!(opened.store.saved_ages(), Some(Ages::at(7)));
-        let good = encode(&Ages::at(7));
-        for at in 0..LEN {
+        let good = TIME.encode([7, 0]);
+        for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 1;
-            assert_eq!(decode(&bad), None, "{at}");
-            assert_eq!(decode(&good[..at]), None, "{at}");
+            assert_eq!(TIME.decode(&bad), None, "{at}");
+            assert_eq!(TIME.decode(&good[..at]), None, "{at}");
         }
     }
 }

@@ -6,6 +6,7 @@
 //! the last group commit. Otherwise idle threads wake only to release [free
 //! memory](crate::free_memory).
 
+use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -34,7 +35,10 @@ const SEAL_RETRY: Duration = Duration::from_secs(5);
 const CLOSE_IDLE_AFTER: Duration = Duration::from_secs(30);
 
 /// Maximum pause between the syncs of a non-urgent checkpoint.
-const PAUSE_MAX: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// A checkpoint writes this many segments back together, so that their syncs share a commit of the
+/// file system's journal.
+const SYNC_GROUP: usize = 8;
 
 /// A group commit with at least this many records suggests that more are about to arrive.
 const BUSY_RECORDS_MIN: usize = 4;
@@ -109,7 +113,10 @@ impl Store {
         for n in 0..self.shared().options.compaction_threads.max(1) {
             let store = self.clone();
             threads.push(spawn(self, format!("compact-{n}"), move || {
-                crate::store::compactors::run(&store)
+                store
+                    .shared()
+                    .budget
+                    .run(|| crate::store::compactors::run(&store));
             })?);
         }
         Ok(Running {
@@ -209,7 +216,13 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<OptionalTask>)
         }
         if let Some(commit) = work.group_commit {
             let mut is_busy = commit.records() >= BUSY_RECORDS_MIN;
-            if store.run_group_commit(&commit).is_ok() {
+            let written_at = Instant::now();
+            if shared
+                .budget
+                .sync(commit.size_bytes(), || store.run_group_commit(&commit))
+                .is_ok()
+            {
+                shared.budget.observe(written_at.elapsed());
                 // No acknowledgement has been sent yet, so new writes indicate concurrent
                 // producers.
                 is_busy |= !store.scheduler().queue.lock().dirty.is_empty();
@@ -227,7 +240,12 @@ fn run_pool(store: &Store, queue: &Mutex<Receiver<Sync>>) {
         let next = queue.lock().recv();
         match next {
             Ok(Sync::Direct(direct)) => {
-                if store.run_direct(&direct).is_ok() {
+                if store
+                    .shared()
+                    .budget
+                    .sync(direct.size_bytes(), || store.run_direct(&direct))
+                    .is_ok()
+                {
                     store.finish_direct(direct);
                 }
             }
@@ -257,11 +275,21 @@ fn run_optional_tasks(store: &Store, work: &Receiver<OptionalTask>) {
 /// segment would delay checkpoints until the journal is full.
 fn run_indexer(store: &Store, seals: &Receiver<PendingSeal>) {
     let scheduler = store.scheduler();
-    for mut seal in seals {
-        if scheduler.queue.lock().stop {
+    let mut waiting = VecDeque::new();
+    loop {
+        // After a crash, every log has a segment here. Retention must not wait for all of them.
+        waiting.extend(seals.try_iter());
+        let urgent = waiting.iter().position(PendingSeal::is_awaited);
+        let next = waiting
+            .remove(urgent.unwrap_or(0))
+            .or_else(|| seals.recv().ok());
+        let Some(mut seal) = next.filter(|_| !scheduler.queue.lock().stop) else {
             return;
+        };
+        match seal.is_awaited() {
+            true => store.shared().budget.run(|| seal.scan()),
+            false => store.shared().budget.run_deferred(|| seal.scan()),
         }
-        seal.scan();
         scheduler.queue.lock().seals.push_back(seal);
         scheduler.wake_maintenance.notify_one();
         free_memory::release_if_due();
@@ -282,7 +310,11 @@ fn run_maintenance(store: &Store, pool: &Sender<Sync>, indexer: &Sender<PendingS
         // An error has already poisoned the directory.
         let erase_at = store.erase_journal(Instant::now()).ok().flatten();
         let release_at = Instant::now() + RELEASE_INTERVAL;
-        let wake_at = erase_at.map_or(release_at, |at| at.min(release_at));
+        let postponed = store.checkpoint_postponed_until(Instant::now());
+        let wake_at = erase_at
+            .into_iter()
+            .chain(postponed)
+            .fold(release_at, Instant::min);
         let checkpoint = {
             let mut queue = store.scheduler().queue.lock();
             if queue.stop {
@@ -291,7 +323,7 @@ fn run_maintenance(store: &Store, pool: &Sender<Sync>, indexer: &Sender<PendingS
             let idle = queue.seals.is_empty()
                 && queue.ages.is_empty()
                 && queue.save.is_none()
-                && !queue.checkpoint_wanted;
+                && (!queue.checkpoint_wanted || postponed.is_some());
             if queue.deferred_seals.is_empty() {
                 retry_at = None;
             }
@@ -315,12 +347,22 @@ fn run_maintenance(store: &Store, pool: &Sender<Sync>, indexer: &Sender<PendingS
                 }
                 continue;
             }
-            std::mem::take(&mut queue.checkpoint_wanted)
+            postponed.is_none() && std::mem::take(&mut queue.checkpoint_wanted)
         };
+        let started = Instant::now();
         if checkpoint {
             // The result can be ignored, because a fatal error has already poisoned the directory.
-            let _ = run_checkpoint(store, pool);
+            let _ = run_checkpoint(store, pool, indexer);
         }
+        maintain_segments(store, indexer, Instant::now() + started.elapsed());
+        store.write_ages();
+    }
+}
+
+/// Seals segments and loads their ages: one of each, and more until the deadline. Callers allow as
+/// much time as a checkpoint has just taken, so that neither kind of work starves the other.
+fn maintain_segments(store: &Store, indexer: &Sender<PendingSeal>, deadline: Instant) {
+    loop {
         match store.begin_seal() {
             Some(seal) if seal.needs_scan() => drop(indexer.send(seal)),
             // A deferred seal is retried. Other errors concern only the log, or have poisoned the
@@ -329,25 +371,43 @@ fn run_maintenance(store: &Store, pool: &Sender<Sync>, indexer: &Sender<PendingS
             None => {}
         }
         store.read_next_age();
-        store.write_ages();
+        let queue = store.scheduler().queue.lock();
+        if queue.stop
+            || queue.seals.is_empty() && queue.ages.is_empty()
+            || Instant::now() >= deadline
+        {
+            return;
+        }
     }
 }
 
-fn run_checkpoint(store: &Store, pool: &Sender<Sync>) -> Result<()> {
+fn run_checkpoint(store: &Store, pool: &Sender<Sync>, indexer: &Sender<PendingSeal>) -> Result<()> {
     let Some(mut checkpoint) = store.begin_checkpoint() else {
         return Ok(());
     };
     let mut syncs = checkpoint.take_syncs();
     // Throttle these syncs unless space is low, because they compete with journal syncs for the
     // disk.
-    while !store.is_journal_space_low()
+    while !syncs.is_empty()
+        && !store.is_journal_space_low()
         && !store.is_full()
         && !store.scheduler().queue.lock().stop
-        && let Some(sync) = syncs.pop()
     {
         let started = Instant::now();
-        store.run_checkpoint_sync(&sync)?;
-        std::thread::sleep(started.elapsed().min(PAUSE_MAX));
+        let group = syncs.split_off(syncs.len().saturating_sub(SYNC_GROUP));
+        group
+            .iter()
+            .for_each(|sync| store.run_write_back(&sync.write_back()));
+        // The last write ends last, so its commit covers the others.
+        group
+            .iter()
+            .rev()
+            .try_for_each(|sync| store.run_checkpoint_sync(sync))?;
+        if !syncs.is_empty() {
+            let resume_at = Instant::now() + started.elapsed().min(PAUSE_MAX);
+            maintain_segments(store, indexer, resume_at);
+            std::thread::sleep(resume_at.saturating_duration_since(Instant::now()));
+        }
     }
     // Acknowledgements wait for direct syncs, which must not queue behind thousands of these.
     let threads = store.shared().options.sync_threads.max(1);

@@ -91,20 +91,22 @@ impl Mapping {
     }
 }
 
-/// Starts write-back of `[from, to)` without waiting. Unlike a sync, this does not commit the file
-/// system's journal.
-pub(crate) fn start_write_back(file: &File, from: u64, to: u64) {
-    let (Ok(from), Ok(len)) = (i64::try_from(from), i64::try_from(to.saturating_sub(from))) else {
-        return;
-    };
+/// Starts write-back of `[from, to)`. Unlike a sync, this does not commit the file system's journal.
+/// Only a call that `waits` consumes a write-back error that the next sync would report.
+pub(crate) fn write_back(file: &File, from: u64, to: u64, waits: bool) -> std::io::Result<()> {
     // The system call would interpret a length of 0 as the rest of the file.
-    if len > 0 {
-        // SAFETY: the call takes no pointers, and the descriptor is open while `file` is borrowed.
-        // A failure has no effect. Without the WAIT flags, the call does not consume a write-back
-        // error that the next sync must report.
-        let _ = unsafe {
-            libc::sync_file_range(file.as_raw_fd(), from, len, libc::SYNC_FILE_RANGE_WRITE)
-        };
+    let (Ok(from), Ok(len @ 1..)) = (i64::try_from(from), i64::try_from(to.saturating_sub(from)))
+    else {
+        return Ok(());
+    };
+    let flags = match waits {
+        true => libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER,
+        false => libc::SYNC_FILE_RANGE_WRITE,
+    };
+    // SAFETY: the call takes no pointers, and the descriptor is open while `file` is borrowed.
+    match unsafe { libc::sync_file_range(file.as_raw_fd(), from, len, flags) } {
+        0 => Ok(()),
+        _ => Err(std::io::Error::last_os_error()),
     }
 }
 

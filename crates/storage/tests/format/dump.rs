@@ -78,6 +78,7 @@ impl Tree {
                 closed.store(history::TRANSACTIONS_CLOSED);
                 history::write_compacted().store(history::COMPACTED);
                 history::write_tiered().store(history::TIERED);
+                history::write_incremental().store(history::INCREMENTAL);
             }
         });
         let root = fixtures().join(fixture);

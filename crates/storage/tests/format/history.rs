@@ -30,6 +30,7 @@ pub(crate) const TRANSACTIONS_CLOSED: &str = "v3/closed";
 pub(crate) const COMPACTED: &str = "v4/closed";
 /// Fixture with evicted segments, and its pointer.
 pub(crate) const TIERED: &str = "v5/closed";
+pub(crate) const INCREMENTAL: &str = "v6/closed";
 pub(crate) const POINTER: TierPointer = TierPointer {
     root: ObjectId {
         term: 3,
@@ -456,4 +457,26 @@ pub(crate) fn write_tiered() -> Tree {
     store.checkpoint_now(false).unwrap();
     store.close().unwrap();
     Tree::take(&fault, Path::new(DIR))
+}
+
+/// Checkpoints that add producers to one replica, leave the second unchanged and remove the third.
+pub(crate) fn write_incremental() -> Tree {
+    let (disk, dir) = (FaultDisk::new(1), Path::new("/data"));
+    let store = Store::open(Arc::new(disk.clone()), dir, options())
+        .unwrap()
+        .store;
+    store.allow_incremental_tables();
+    let [log, ..] = [1, 2, 3].map(|id| store.create_replica(spec(id), config()).unwrap());
+    vote(&log, 1, 1);
+    for producer in [5, 9, 7, 3] {
+        log.append_batch(1, &in_transaction("v", producer, 0), 5_000)
+            .unwrap();
+        run_pending_work(&store);
+        log.commit_to(log.last_index());
+        store.checkpoint_now(false).unwrap();
+    }
+    store.remove_replica(spec(3).replica).unwrap();
+    store.save_scan_position(timberline_storage::FileId(7));
+    store.close().unwrap();
+    Tree::take(&disk, dir)
 }

@@ -245,7 +245,8 @@ sections! {
         /// The directory for all broker data. Created if missing. Only one process may use it at a
         /// time.
         data_dir: PathBuf = PathBuf::from("./timberline-data");
-        /// Size of the prewritten journal that small appends of all partitions share.
+        /// Size of the prewritten journal that small appends of all partitions share. Allow 512 KiB
+        /// for each replica that is written to. A restart applies a new size.
         journal_bytes: ByteSize = ByteSize(128 * MIB), ByteSize(MIB) => ByteSize(16 * GIB);
         /// A segment with at least this much new data in one group commit is synced directly
         /// instead of through the journal.
@@ -284,7 +285,8 @@ sections! {
         /// A broker's replicas are rebuilt on other brokers after it has been offline for this
         /// long.
         replacement_after: Span = Span(300 * SECOND), Span(SECOND) => Span(CENTURY);
-        /// Maximum bytes per second that this broker sends to build replicas on other brokers.
+        /// Maximum bytes per second that this broker sends to new and lagging replicas, in addition to
+        /// what producers write to them. A replica that a commit waits for is not limited.
         transfer_rate: ByteSize = ByteSize(80 * MIB), ByteSize(64 * KIB) => ByteSize(TIB);
         /// The feature level of a new cluster. A lower level lets older brokers join. Has no effect
         /// on an existing cluster.

@@ -133,7 +133,7 @@ metrics! {
     COMMIT: Histogram "timberline_commit_duration_seconds" [] Broker ("1")
         "Time from a batch's arrival at the leader to its commit by a majority.";
     THROTTLED: Counter "timberline_throttled_seconds_total" ["what"] Broker ("2")
-        "Time spent throttled: produce (a stream reached its limit of unacknowledged data), transfer (segments for other brokers waited for cluster.transfer_rate).";
+        "Time spent throttled: produce (a stream reached its limit of unacknowledged data), transfer (data for new or lagging replicas waited for cluster.transfer_rate).";
     CONNECTIONS: Gauge "timberline_connections" ["listener"] Broker ("3") "Open connections, by listener.";
 
     // The disk.

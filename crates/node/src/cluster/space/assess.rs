@@ -8,10 +8,14 @@ use timberline_state::metadata::space::describe_shortages;
 use timberline_state::metadata::table::{Broker, OperationKind, Partition, Table};
 use uuid::Uuid;
 
+use super::progress::{self, Remaining};
 use crate::replication::replicas::LocalReplicas;
 
-/// Returns the summary for all brokers, and the controller's warning. Takes long in a large cluster.
-pub(super) fn assess(replicas: &LocalReplicas) -> (pb::SpaceSummary, Option<String>) {
+/// Returns the summary for all brokers, the controller's warning, and what is left to copy, if
+/// that is known. Takes long in a large cluster.
+pub(super) fn assess(
+    replicas: &LocalReplicas,
+) -> (pb::SpaceSummary, Option<String>, Option<Remaining>) {
     let (topology, table) = (&replicas.topology, replicas.metadata.table().clone());
     let (live, usage) = (&topology.usable_brokers(), &*topology.usage());
     let (mut summary, mut warnings) = (pb::SpaceSummary::default(), Vec::new());
@@ -49,6 +53,7 @@ pub(super) fn assess(replicas: &LocalReplicas) -> (pb::SpaceSummary, Option<Stri
             .obstacles
             .extend(text.map(|text| (drain.id.to_string(), text)));
     }
+    let mut remaining = None;
     if usage.awaited.is_empty() {
         // The shortage is reported before the repair is due.
         let gone = &table
@@ -68,6 +73,7 @@ pub(super) fn assess(replicas: &LocalReplicas) -> (pb::SpaceSummary, Option<Stri
             describe_shortages(all)
                 .map(|text| format!("{text}; see `timberline explain NoRoomToRepair`")),
         );
+        let mut planned = repairs.moves;
         for operation in table.operations().open() {
             let own = repairs
                 .shortages
@@ -78,12 +84,23 @@ pub(super) fn assess(replicas: &LocalReplicas) -> (pb::SpaceSummary, Option<Stri
                 .obstacles
                 .extend(text.map(|text| (operation.id.to_string(), text)));
             if operation.kind == OperationKind::Balance {
-                summary.balance_remaining = Some(balance(&table, live, usage).len() as u64);
+                let moves = balance(&table, live, usage);
+                summary.balance_remaining = Some(moves.len() as u64);
+                planned.extend(moves);
             }
         }
+        remaining = Some(progress::remaining(
+            &table,
+            &topology.space.survey.load(),
+            &planned,
+        ));
         summary.repair_room = moves::repair_room(&table, view);
     }
-    (summary, (!warnings.is_empty()).then(|| warnings.join("; ")))
+    (
+        summary,
+        (!warnings.is_empty()).then(|| warnings.join("; ")),
+        remaining,
+    )
 }
 
 /// What keeps a reassignment from progressing.

@@ -42,6 +42,7 @@ fn report(replicas: &LocalReplicas) -> pb::DiskReport {
         free_bytes: space.free_bytes,
         margin_bytes: space.margin_bytes,
         replicas: sizes.collect(),
+        backlogs: replicas.outgoing_snapshots.backlogs().into_iter().collect(),
         is_unstable: replicas
             .topology
             .stability
@@ -96,6 +97,7 @@ pub(crate) async fn collect(replicas: &LocalReplicas) -> Arc<Usage> {
         match response {
             Ok(report) => {
                 survey.unstable.extend(report.is_unstable.then_some(id));
+                survey.backlogs.extend(&report.backlogs);
                 // Some file systems report no size.
                 usage
                     .disks

@@ -35,6 +35,8 @@ pub(crate) struct Survey {
     pub(crate) unstable: BTreeSet<i32>,
     /// The bytes that each replica has appended as the leader.
     pub(crate) appended: HashMap<u64, u64>,
+    /// The bytes that each receiver of a snapshot still lacks.
+    pub(crate) backlogs: HashMap<u64, u64>,
     /// The times of this controller's first survey and of this one.
     pub(crate) times: Option<(Instant, Instant)>,
 }

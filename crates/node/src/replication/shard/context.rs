@@ -1,11 +1,13 @@
 //! The callbacks from a shard's replicas to the rest of the broker.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use timberline_consensus::NodeId;
 use timberline_proto::internal as pb;
 use timberline_replica::{
-    Acked, Election, Fault, Host, LeaderState, OfferedSnapshot, Progress, Reason, Rejection,
+    Acked, CatchUp, Election, Fault, Host, LeaderState, OfferedSnapshot, Progress, Reason,
+    Rejection,
 };
 use timberline_storage::{ColdRead, ReplicaId};
 use tokio::runtime::Handle;
@@ -21,6 +23,7 @@ use crate::replication::ack::{Ticket, Wakes};
 use crate::replication::leadership::{Confirmed, Topology};
 use crate::replication::partition::{Outcome, Partition};
 use crate::replication::terms::confirm_leadership;
+use crate::replication::throttle::Throttle;
 use crate::replication::transfer::Pull;
 
 /// A partition that a shard writes.
@@ -44,6 +47,9 @@ pub(super) struct ShardContext {
     pub(super) topology: Arc<Topology>,
     pub(super) clock: Arc<Clock>,
     pub(super) inbox: Arc<Inbox>,
+    pub(super) throttle: Arc<Throttle>,
+    /// The followers for which a read is running. Each heartbeat would start it again.
+    pub(super) cold_reads: HashSet<(ReplicaId, NodeId)>,
     /// The runtime for asynchronous and blocking work.
     pub(super) runtime: Handle,
     /// Whether the broker has checked its boot against the metadata, to rule out that the data
@@ -229,6 +235,9 @@ impl Host for ShardContext {
     }
 
     fn read_cold(&mut self, replica: ReplicaId, node: NodeId, cold: ColdRead) {
+        if !self.cold_reads.insert((replica, node)) {
+            return;
+        }
         let inbox = Arc::clone(&self.inbox);
         self.runtime.spawn_blocking(move || {
             if let Err(error) = cold.run() {
@@ -236,6 +245,20 @@ impl Host for ShardContext {
             }
             let _ = inbox.push(Work::DiskReadDone { replica, node });
         });
+    }
+
+    fn request_permit(&mut self, request: CatchUp) {
+        let (inbox, throttle) = (Arc::clone(&self.inbox), Arc::clone(&self.throttle));
+        let CatchUp { replica, node, .. } = request;
+        let grant = move |permit| {
+            drop(inbox.push(Work::Grant {
+                replica,
+                node,
+                permit,
+            }))
+        };
+        self.runtime
+            .spawn(async move { throttle.permit(request, grant).await });
     }
 
     fn failed(&mut self, hosted: &Hosted, replica: ReplicaId, fault: Fault) {

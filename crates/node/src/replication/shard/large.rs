@@ -76,6 +76,7 @@ impl OrderedAfter<'_> {
             | Work::UpdateTier { replica, .. }
             | Work::Trim { replica, .. }
             | Work::Release { replica, .. }
+            | Work::Grant { replica, .. }
             | Work::DiskReadDone { replica, .. }
             | Work::Staged { replica, .. }
             | Work::SnapshotSendActive { replica, .. }

@@ -33,6 +33,7 @@ use crate::replication::leadership::Confirmed;
 use crate::replication::leadership::Topology;
 use crate::replication::partition::Outcome;
 use crate::replication::partition::Partition;
+use crate::replication::throttle::Throttle;
 
 use context::ShardContext;
 use inbox::Inbox;
@@ -113,6 +114,12 @@ pub(crate) enum Work {
     },
     /// A disk read of entries for a follower has completed.
     DiskReadDone { replica: ReplicaId, node: NodeId },
+    /// A lagging follower may get more entries.
+    Grant {
+        replica: ReplicaId,
+        node: NodeId,
+        permit: timberline_replica::Permit,
+    },
     /// A snapshot pull succeeded or failed.
     Staged {
         replica: ReplicaId,
@@ -171,6 +178,7 @@ pub(crate) struct Shards {
     inboxes: Vec<Arc<Inbox>>,
     threads: parking_lot::Mutex<Vec<JoinHandle<()>>>,
     metrics: Arc<Metrics>,
+    pub(crate) throttle: Arc<Throttle>,
 }
 
 impl Shards {
@@ -181,12 +189,14 @@ impl Shards {
     pub(crate) fn start(
         count: usize,
         timing: Timing,
+        transfer_rate: u64,
         metrics: &Arc<Metrics>,
         topology: &Arc<Topology>,
         clock: &Arc<Clock>,
         lifecycle: &Arc<Lifecycle>,
     ) -> std::io::Result<Arc<Shards>> {
         let runtime = tokio::runtime::Handle::current();
+        let throttle = Arc::new(Throttle::new(transfer_rate, metrics));
         let mut inboxes = Vec::with_capacity(count);
         let mut threads = Vec::with_capacity(count);
         for number in 0..count {
@@ -199,6 +209,8 @@ impl Shards {
                 clock: Arc::clone(clock),
                 inbox,
                 runtime: runtime.clone(),
+                throttle: Arc::clone(&throttle),
+                cold_reads: Default::default(),
                 confirmed: None,
                 may_vote: false,
                 wakes: Wakes::default(),
@@ -211,6 +223,7 @@ impl Shards {
         }
         Ok(Arc::new(Shards {
             inboxes,
+            throttle,
             threads: parking_lot::Mutex::new(threads),
             metrics: Arc::clone(metrics),
         }))

@@ -234,7 +234,15 @@ impl Shard {
                 replicas.release(replica, context);
                 then();
             }
-            Work::DiskReadDone { replica, node } => replicas.cold_done(replica, node, context),
+            Work::DiskReadDone { replica, node } => {
+                context.cold_reads.remove(&(replica, node));
+                replicas.cold_done(replica, node, context);
+            }
+            Work::Grant {
+                replica,
+                node,
+                permit,
+            } => replicas.grant(replica, node, permit, context),
             Work::Staged {
                 replica,
                 from,

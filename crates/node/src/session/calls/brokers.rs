@@ -244,6 +244,7 @@ fn health(node: &Node, table: &Table) -> v1::ClusterInfoResponse {
         fragile: fragile.into_iter().map(reported).collect(),
         unconnected: cut.map(unconnected).collect(),
         repair_room: node.topology.space.summary().repair_room,
+        copy_progress: node.topology.space.summary().progress.remove(""),
         clocks_off: node.clock.skewed_brokers(node.topology.me()),
         protocol: versions.map_or(0, |versions| versions.common),
         protocol_newest: versions.map_or(0, |versions| versions.newest),

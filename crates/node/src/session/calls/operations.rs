@@ -1,6 +1,7 @@
 //! Long-running operations and their progress.
 
 use timberline_proto::error::ApiError;
+use timberline_proto::health::CopyProgress;
 use timberline_proto::v1;
 use timberline_state::metadata::leadership::leaders;
 use timberline_state::metadata::plan;
@@ -103,6 +104,12 @@ fn describe_operation(topology: &Topology, table: &Table, operation: &Operation)
         message: ended
             .map(|ended| ended.message.clone())
             .or_else(|| summary.obstacles.remove(&operation.id.to_string()))
+            .or_else(|| {
+                Some(
+                    CopyProgress::from(summary.progress.remove(&operation.id.to_string())?)
+                        .to_string(),
+                )
+            })
             .unwrap_or_default(),
     }
 }

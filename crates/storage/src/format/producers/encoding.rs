@@ -23,6 +23,25 @@ pub(crate) fn has_transactions(encoded: &[u8]) -> bool {
     first.is_some_and(|bytes| u32::from_le_bytes(*bytes) & TRANSACTIONS != 0)
 }
 
+/// Returns each producer's ID and place in encoded state, in order of ID. Stops at malformed bytes.
+pub(super) fn spans(encoded: &[u8]) -> impl Iterator<Item = (i64, std::ops::Range<usize>)> {
+    let mut at = if has_transactions(encoded) { 12 } else { 4 };
+    std::iter::from_fn(move || {
+        let mut reader = Reader::new(encoded.get(at..)?);
+        let (id, epoch, batches) = (
+            reader.i64().ok()?,
+            reader.u32().ok()?,
+            reader.count(32).ok()?,
+        );
+        // Transaction state is as long as a batch.
+        reader
+            .raw(32 * (batches + usize::from(epoch & IN_TRANSACTIONS != 0)))
+            .ok()?;
+        let end = encoded.len() - reader.rest().len();
+        Some((id, std::mem::replace(&mut at, end)..end))
+    })
+}
+
 impl Producers {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let mut all = self.map.values();

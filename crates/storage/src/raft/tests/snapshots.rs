@@ -491,6 +491,22 @@ fn snapshot_pins_and_releases_its_segments() {
 }
 
 #[test]
+fn expired_segments_are_deleted_once_they_are_delivered() {
+    let (store, log) = leader(&FaultDisk::new(1));
+    let snapshot = newest(&log);
+    log.append_log_start(5, 20, 2_000).unwrap();
+    run_pending_work(&store);
+    log.commit_to(log.last_index());
+    snapshot.set_delivered(1);
+    store.checkpoint_now(false).unwrap();
+    assert_eq!(
+        log.first_index(),
+        snapshot.manifest().segments[1].first.index + 1
+    );
+    assert!(snapshot.read(0, FIRST_FRAME, 10).is_err() && !all_bytes(&snapshot, 1).is_empty());
+}
+
+#[test]
 fn pinned_bytes_are_limited() {
     let disk = FaultDisk::new(1);
     let options = StoreOptions {

@@ -135,13 +135,13 @@ fn create(shared: &Shared, report: &mut RecoveryReport) -> Result<Uuid> {
 }
 
 /// The size of a new journal in bytes.
-pub(super) fn journal_bytes(shared: &Shared) -> u64 {
+pub(crate) fn journal_bytes(shared: &Shared) -> u64 {
     let wanted = shared.options.journal_bytes.max(JOURNAL_BYTES_MIN);
     wanted.next_multiple_of(1 << 16)
 }
 
 /// Preallocates and syncs the journal.
-pub(super) fn reserve_journal(shared: &Shared, journal: &dyn DiskFile, bytes: u64) -> Result<()> {
+pub(crate) fn reserve_journal(shared: &Shared, journal: &dyn DiskFile, bytes: u64) -> Result<()> {
     let io = || Error::io(format!("creating the journal of {}", shared.dir.display()));
     journal
         .reserve(0, bytes)

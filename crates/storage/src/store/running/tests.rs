@@ -38,7 +38,7 @@ fn an_urgent_checkpoint_queues_one_sync_for_each_thread() {
     let (pool, queue) = channel();
     let checkpoint = std::thread::spawn({
         let store = store.clone();
-        move || run_checkpoint(&store, &pool)
+        move || run_checkpoint(&store, &pool, &channel().0)
     });
     let mut synced = 0;
     while let Ok(first) = queue.recv() {

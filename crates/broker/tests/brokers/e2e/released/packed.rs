@@ -54,7 +54,7 @@ fn files(dir: &Path) -> Vec<String> {
             }
         }
     }
-    found.retain(|name| !["journal", "spare", "time"].contains(&name.as_str()));
+    found.retain(|name| !["journal", "scan", "spare", "time"].contains(&name.as_str()));
     found.sort();
     found
 }
