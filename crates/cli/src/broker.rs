@@ -12,6 +12,8 @@ use crate::failure::Failure;
 use crate::output::{Format, columns, key_values, print};
 use crate::values::{count, parse_duration};
 
+/// Minimum interval between progress messages.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between polls of an operation's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -145,9 +147,13 @@ impl WaitArgs {
         mut operation: Operation,
     ) -> Result<Operation, Failure> {
         let begun = Instant::now();
-        let mut reported = String::new();
+        let (mut reported, mut report_at) = (String::new(), begun);
         while self.wait && operation.state == OperationState::Running {
-            if !operation.message.is_empty() && operation.message != reported {
+            if !operation.message.is_empty()
+                && operation.message != reported
+                && Instant::now() >= report_at
+            {
+                report_at = Instant::now() + REPORT_INTERVAL;
                 reported.clone_from(&operation.message);
                 eprintln!("waiting: {reported}");
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 pub use timberline_proto::health::Problem as HealthProblem;
-pub use timberline_proto::health::RepairOutlook;
+pub use timberline_proto::health::{CopyProgress, RepairOutlook};
 use timberline_proto::health::{problems, repair_outlook};
 use timberline_proto::v1;
 use tonic::{Response, Status};
@@ -87,6 +87,11 @@ impl ClusterHealth {
     /// Whether there is room to repair the loss of any one broker.
     pub fn repair_outlook(&self) -> RepairOutlook {
         repair_outlook(&self.view)
+    }
+
+    /// The progress of all moves and repairs, if any is known to be running.
+    pub fn copy_progress(&self) -> Option<CopyProgress> {
+        self.view.copy_progress.map(Into::into)
     }
 
     fn live_brokers(&self) -> BTreeSet<i32> {

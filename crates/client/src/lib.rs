@@ -90,7 +90,9 @@ pub use admin_delays::{
     DELIVER_AT_HEADER, DelayPartition, DelayStatus, DelayTopic, ScheduledRecord,
 };
 pub use admin_explain::{AffectedPartition, GroupExplanation, GroupFinding};
-pub use admin_health::{ClusterHealth, HealthProblem, RepairOutlook, TaskState, TaskStatus};
+pub use admin_health::{
+    ClusterHealth, CopyProgress, HealthProblem, RepairOutlook, TaskState, TaskStatus,
+};
 pub use admin_logs::COMPACTION_LEVEL;
 pub use admin_queue_records::{RecordAction, RecordFilter, RecordState, UnfinishedRecord};
 pub use admin_queues::{

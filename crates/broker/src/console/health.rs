@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use timberline_node::Overview;
-use timberline_proto::health::{problems, repair_outlook};
+use timberline_proto::health::{CopyProgress, problems, repair_outlook};
 use timberline_proto::v1::{self, TaskState};
 
 use super::history::History;
@@ -14,6 +14,7 @@ pub(super) struct Report {
     /// The connected brokers without a recent report.
     unknown: Vec<i32>,
     room_to_repair: String,
+    copy_progress: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -58,6 +59,9 @@ pub(super) fn report(cluster: &Overview, history: &parking_lot::Mutex<History>) 
         warnings: warnings.collect(),
         unknown,
         room_to_repair: repair_outlook(&view).text,
+        copy_progress: view
+            .copy_progress
+            .map(|at| CopyProgress::from(at).to_string()),
     }
 }
 

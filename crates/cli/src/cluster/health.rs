@@ -153,6 +153,11 @@ pub(crate) fn value(health: &ClusterHealth) -> Value {
         "problems": found_problems,
         "troubles": found_problems,
         "warnings": warnings.collect::<Vec<_>>(),
+        "copy_progress": health.copy_progress().map(|at| json!({
+            "done_bytes": at.done_bytes,
+            "total_bytes": at.total_bytes,
+            "remaining_ms": at.time_left.map(|left| left.as_millis() as u64),
+        })),
         "answered_by": health.answered_by,
     })
 }
@@ -173,6 +178,9 @@ pub(super) async fn run(args: &HealthArgs) -> Result<(), Failure> {
         ]);
         for problem in &health.problems {
             text.push_str(&format!("  {}\n", problem.text));
+        }
+        if let Some(progress) = health.copy_progress() {
+            text.push_str(&format!("  moves and repairs: {progress}\n"));
         }
         for (id, warning) in &warnings {
             text.push_str(&format!("  warning: broker {id}: {warning}\n"));
