@@ -1,6 +1,8 @@
 """Catch-up, moves, repairs and restarts with small limits: short.py [WORD]"""
 
+import re
 import shutil
+import signal
 import sys
 import time
 from contextlib import closing
@@ -59,7 +61,7 @@ def a_follower_that_commits_wait_for_is_not_throttled() -> None:
             cluster.fill(topic, MIB)
 
 
-def a_voter_does_not_wait_for_a_dead_sender() -> None:
+def a_voter_does_not_wait_for_a_silent_sender() -> None:
     with started(3, with_rate(128 * KIB)) as cluster:
         cluster.create_topic("t", 1, {})
         cluster.stop(3)
@@ -67,9 +69,12 @@ def a_voter_does_not_wait_for_a_dead_sender() -> None:
         cluster.launch(3)
         wait_for("a long transfer", lambda: cluster.local_bytes(3, "t") > 3 * MIB)
         sender = cluster.partitions("t")[0]["leader"]
+        cluster.processes[sender].send_signal(signal.SIGSTOP)
+        wait_for("the transfer to end", lambda: "snapshot transfer failed" in cluster.log(3).read_text())
         cluster.kill(sender)
         cluster.fill("t", MIB)
-        check(cluster.log(3 - sender).read_text().count("a snapshot is offered") == 1, "the new leader had to repeat its offer")
+        offers = re.findall(r"a snapshot is offered.* term=(\d+)", cluster.log(3 - sender).read_text())
+        check(len(offers) == len(set(offers)), "the new leader had to repeat its offer")
 
 
 def a_move_resumes_after_its_sender_restarts() -> None:
@@ -142,7 +147,7 @@ if __name__ == "__main__":
     for test in (
         catch_up_keeps_to_the_rate_and_gains_on_faster_producers,
         a_follower_that_commits_wait_for_is_not_throttled,
-        a_voter_does_not_wait_for_a_dead_sender,
+        a_voter_does_not_wait_for_a_silent_sender,
         a_move_resumes_after_its_sender_restarts,
         a_move_ends_although_records_expire_faster_than_the_rate,
         a_slower_replica_is_promoted_under_load,

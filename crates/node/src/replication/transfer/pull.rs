@@ -149,6 +149,24 @@ impl Pull {
         }
     }
 
+    /// Sends a request, which fails as soon as the sender stops sending heartbeats.
+    async fn send(
+        &self,
+        segments: &SegmentConnection,
+        request: pb::SnapshotRequest,
+    ) -> Result<pb::SnapshotResponse, ApiError> {
+        let is_live = || self.topology.is_live(self.broker);
+        let lost = async {
+            while is_live() {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            response = segments.request(request) => response,
+            () = lost, if is_live() => Err(ApiError::new(Reason::PeerUnreachable, "the sender of the snapshot is offline")),
+        }
+    }
+
     /// A voter does not wait for a sender that is down, because the next leader may need it to commit.
     fn may_wait(&self, install: &Install) -> bool {
         let entry = ConfigEntry::decode(&install.manifest().membership);
@@ -158,24 +176,27 @@ impl Pull {
 
     async fn attempt(&mut self, staged: &mut Staged) -> Result<(), ApiError> {
         let peers = self.topology.peers().ok_or_else(api_errors::task_ended)?;
-        let segments = peers.segments(self.broker).await?;
-        let manifest = self.manifest(&segments, staged.install.is_some()).await?;
+        let segments = &peers.segments(self.broker).await?;
+        let manifest = self.manifest(segments, staged.install.is_some()).await?;
         self.mark.index = manifest.last().index;
         if staged.install.is_some() {
             staged.change(|install| install.resume(manifest)).await?;
         } else {
             let install = Install::begin(&self.log, manifest)
                 .map_err(|error| api_errors::from_storage(&error))?;
-            self.make_room(&segments, &install).await?;
+            self.make_room(segments, &install).await?;
             staged.install = Some(install);
         }
-        self.fetch(&segments, staged).await?;
-        self.fetch_newer(&segments, staged).await?;
+        self.fetch(segments, staged).await?;
+        self.fetch_newer(segments, staged).await?;
         staged.change(Install::finish).await?;
-        let ended = segments.request(pb::SnapshotRequest {
-            ended: Some(true),
-            ..self.request()
-        });
+        let ended = self.send(
+            segments,
+            pb::SnapshotRequest {
+                ended: Some(true),
+                ..self.request()
+            },
+        );
         // Ignore errors: the leader detects the end of the transfer anyway.
         let _ = ended.await;
         Ok(())
@@ -188,10 +209,13 @@ impl Pull {
         resumes: bool,
     ) -> Result<SnapshotManifest, ApiError> {
         let request = |newest: bool| {
-            segments.request(pb::SnapshotRequest {
-                newest: newest.then_some(true),
-                ..self.request()
-            })
+            self.send(
+                segments,
+                pb::SnapshotRequest {
+                    newest: newest.then_some(true),
+                    ..self.request()
+                },
+            )
         };
         let response = match request(self.mark.index == 0).await {
             Err(error) if resumes && error.reason == Some(Reason::NotLeader) => request(true).await,
@@ -211,10 +235,13 @@ impl Pull {
     ) -> Result<(), ApiError> {
         let mut previous = u64::MAX;
         for _ in 0..NEWER_SNAPSHOTS_MAX {
-            let further = segments.request(pb::SnapshotRequest {
-                further: Some(true),
-                ..self.request()
-            });
+            let further = self.send(
+                segments,
+                pb::SnapshotRequest {
+                    further: Some(true),
+                    ..self.request()
+                },
+            );
             let response = further.await.ok().and_then(|response| response.manifest);
             let manifest = response.as_ref().and_then(decode_manifest);
             let Some(manifest) = manifest.filter(|at| at.last().index > self.mark.index) else {
@@ -264,7 +291,7 @@ impl Pull {
             ..self.request()
         };
         self.log.reject_snapshot();
-        segments.request(ended).await?;
+        self.send(segments, ended).await?;
         Err(api_errors::from_storage(&StorageError::StorageFull {
             wanted,
         }))
@@ -309,13 +336,16 @@ impl Pull {
     ) -> Result<(Chunk, Bytes, bool), ApiError> {
         let mut data = Bytes::new();
         loop {
-            let response = segments.request(pb::SnapshotRequest {
-                segment: Some(chunk.segment as u32),
-                position: chunk.position + data.len() as u64,
-                length: (chunk.length - data.len() as u64) as u32,
-                delivered,
-                ..self.request()
-            });
+            let response = self.send(
+                segments,
+                pb::SnapshotRequest {
+                    segment: Some(chunk.segment as u32),
+                    position: chunk.position + data.len() as u64,
+                    length: (chunk.length - data.len() as u64) as u32,
+                    delivered,
+                    ..self.request()
+                },
+            );
             let response = response.await?;
             if response.data.is_empty() {
                 return Err(ApiError::new(
