@@ -15,7 +15,7 @@ def steady_records(stop: threading.Event) -> Iterator[tuple[int, None, bytes]]:
     due = time.monotonic()
     while not stop.wait(max(due - time.monotonic(), 0)):
         yield from [(0, None, BULK_VALUE)] * 16
-        due += 16 * len(BULK_VALUE) / WRITE_RATE
+        due = max(due + 16 * len(BULK_VALUE) / WRITE_RATE, time.monotonic() - 1)
 
 
 def main() -> None:

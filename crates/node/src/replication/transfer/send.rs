@@ -41,6 +41,8 @@ const OUTGOING_SNAPSHOTS_MAX: usize = 64;
 struct OutgoingSnapshot {
     index: u64,
     snapshot: Arc<Snapshot>,
+    /// Held during a read. Concurrent requests would each verify the same uncached range.
+    reading: Arc<tokio::sync::Mutex<()>>,
     log: Arc<RaftLog>,
     used: Instant,
     /// When the leader's shard was last notified.
@@ -153,7 +155,7 @@ impl OutgoingSnapshots {
         };
         let is_optional = self.throttle.is_optional(request.to);
         let length = u64::from(request.length).min(self.chunk_bytes(is_optional));
-        let (snapshot, is_urgent) = {
+        let (snapshot, reading, is_urgent) = {
             let mut in_progress = self.in_progress.lock();
             let send = in_progress.get_mut(&key);
             let send = send.filter(|send| send.index == request.index);
@@ -162,12 +164,14 @@ impl OutgoingSnapshots {
             send.position = Some((segment as usize, request.position));
             (
                 Arc::clone(&send.snapshot),
+                Arc::clone(&send.reading),
                 send.is_urgent(request.to, length),
             )
         };
         if !is_urgent {
             self.throttle.wait(length, is_optional).await;
         }
+        let _reading = reading.lock().await;
         let read = tokio::task::spawn_blocking(move || {
             snapshot.set_delivered(request.delivered as usize);
             let read = || snapshot.read(segment as usize, request.position, length as usize);
@@ -214,6 +218,7 @@ impl OutgoingSnapshots {
         let send = OutgoingSnapshot {
             index,
             snapshot: Arc::clone(&snapshot),
+            reading: Arc::default(),
             position: None,
             bypassed: 0,
             is_further,
