@@ -102,12 +102,13 @@ def a_slower_replica_is_promoted_under_load() -> None:
     with started(3, SETTINGS) as cluster:
         cluster.create_topic("t", 1, {"segment.bytes": 256 * MIB}, 1)
         cluster.place("t", 1)
-        # Each batch is acknowledged with the second group commit, long after the leader has committed it.
+        # The new replica acknowledges each batch long after the leader has committed it.
         cluster.settings |= {"storage.sync_interval": "100ms", "storage.direct_sync_bytes": "32KiB"}
         cluster.stop(2)
         cluster.start()
         cluster.create_topic("other", 3, {})
         with closing(Load(cluster, [("t", 0)] * 20 + [("other", number) for number in range(3)], 3 * MIB)) as load:
+            wait_for("the load", lambda: len(load.latencies) > 1000)
             move(cluster, "t", 0, "2", "--wait", "--wait-timeout=60s")
             load.finish()
 
