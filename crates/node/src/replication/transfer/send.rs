@@ -154,7 +154,7 @@ impl OutgoingSnapshots {
             });
         };
         let is_optional = self.throttle.is_optional(request.to);
-        let length = u64::from(request.length).min(self.chunk_bytes(is_optional));
+        let mut length = u64::from(request.length).min(CHUNK_BYTES);
         let (snapshot, reading, is_urgent) = {
             let mut in_progress = self.in_progress.lock();
             let send = in_progress.get_mut(&key);
@@ -169,6 +169,7 @@ impl OutgoingSnapshots {
             )
         };
         if !is_urgent {
+            length = length.min(self.chunk_bytes(is_optional));
             self.throttle.wait(length, is_optional).await;
         }
         let _reading = reading.lock().await;
@@ -231,7 +232,7 @@ impl OutgoingSnapshots {
         Ok(snapshot)
     }
 
-    /// The most that one response may contain. The follower requests the rest again.
+    /// The most that a throttled response may contain. The follower requests the rest again.
     fn chunk_bytes(&self, is_optional: bool) -> u64 {
         let waiting = self.in_progress.lock().len().max(1) * CHUNKS_IN_FLIGHT;
         let share = self
