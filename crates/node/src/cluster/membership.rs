@@ -63,6 +63,22 @@ impl Membership {
     }
 }
 
+/// Whether this broker, which was registered, has been removed. If it was absent, only its peers know.
+pub(crate) async fn is_removed(controller: &Controller, identity: &Identity) -> bool {
+    let me = identity.identity();
+    let is_listed = controller
+        .metadata
+        .table()
+        .brokers()
+        .contains_key(&me.broker_id);
+    !is_listed
+        || identity.is_replaced()
+            && matches!(
+                registration_status(&controller.topology, &me).await,
+                RegistrationStatus::Removed(_)
+            )
+}
+
 /// Registers through any known broker or seed. The local metadata may list no brokers yet.
 async fn rejoin(topology: &Topology, me: &pb::PeerIdentity) -> Option<Result<(), ApiError>> {
     let brokers = topology.brokers();

@@ -30,10 +30,10 @@ use crate::base::lifecycle::Lifecycle;
 use crate::base::listen::Listener;
 use crate::base::metrics::Metrics;
 use crate::cluster::bootstrap::{self, Discovery};
-use crate::cluster::clocks;
 use crate::cluster::controller::Controller;
 use crate::cluster::identity::{DirectoryHistory, Identity, OwnCluster};
 use crate::cluster::rollback::BootCheck;
+use crate::cluster::{clocks, membership};
 use crate::coordinator::Host;
 use crate::delays::Delays;
 use crate::exporter::Exporter;
@@ -512,7 +512,12 @@ async fn wait_until_registered(node: &Arc<Node>, identity: &Arc<Identity>) -> Re
     };
     node.lifecycle.set_wait_reason(None);
     known?;
-    if let Err(error) = node.controller.confirm(CONFIRM_WAIT).await {
+    let confirmed = node.controller.confirm(CONFIRM_WAIT).await;
+    if membership::is_removed(&node.controller, identity).await {
+        let broker = node.config.broker.id;
+        return Err(Error::Removed { broker });
+    }
+    if let Err(error) = confirmed {
         tracing::warn!(%error, "serving with metadata that may be out of date; unknown resources are not reported as nonexistent");
     }
     if node.topology.peers().is_none() {

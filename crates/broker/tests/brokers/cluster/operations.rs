@@ -273,6 +273,35 @@ async fn a_decommissioned_broker_ends_empty_and_can_be_removed() {
     load.check(&cluster).await;
 }
 
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_broker_that_missed_its_removal_does_not_start() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.join(4).await;
+    let request = DecommissionBrokerRequest {
+        broker_id: 4,
+        ..Default::default()
+    };
+    let begun = cluster.at(1).admin().decommission_broker(request).await;
+    ended(
+        cluster.at(1),
+        &begun.unwrap().into_inner().operation.unwrap(),
+    )
+    .await;
+    let mut absent = cluster.members.remove(&4).unwrap();
+    absent.stop().await;
+    let request = RemoveBrokerRequest {
+        broker_id: 4,
+        ..Default::default()
+    };
+    cluster.at(1).admin().remove_broker(request).await.unwrap();
+    let rejected = absent.start().await.unwrap_err();
+    assert!(
+        matches!(rejected, timberline_broker::Error::Removed { broker: 4 }),
+        "{rejected}"
+    );
+}
+
 /// The sum of a metric over its labels.
 async fn metric(member: &Member, name: &str) -> f64 {
     let (status, text) = member.http("/metrics").await;
