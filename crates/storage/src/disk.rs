@@ -32,6 +32,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use crate::system::zero_copy::FileRange;
 #[cfg(feature = "fault-disk")]
 pub use fault::{FaultDisk, HeldSlices};
 pub use real::{RealDisk, ignores_syncs, is_in_memory};
@@ -190,6 +191,12 @@ pub trait DiskFile: Send + Sync + Debug {
         let _ = to;
     }
 
+    /// Removes the file from the page cache. Returns false if a page remains, as it does while a
+    /// socket refers to it.
+    fn evict(&self) -> bool {
+        true
+    }
+
     /// Current length in bytes.
     fn len(&self) -> io::Result<u64>;
 
@@ -253,6 +260,10 @@ pub trait MappedFile: Send + Sync + Debug {
         let _ = (from, len);
         Err(io::ErrorKind::Unsupported.into())
     }
+
+    /// Lets [`FileRange::of`] find slices of this map. Their bytes must then not change until
+    /// [`DiskFile::evict`] has succeeded.
+    fn allow_zero_copy(&self) {}
 
     /// Length of the map in bytes, which may exceed the file's.
     fn len(&self) -> u64;

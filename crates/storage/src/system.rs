@@ -5,3 +5,4 @@
 pub(crate) mod mapping;
 pub(crate) mod resolver;
 pub(crate) mod seccomp;
+pub(crate) mod zero_copy;

@@ -2,13 +2,15 @@
 #![allow(clippy::unwrap_used, reason = "a test stops at the first surprise")]
 
 use std::fs::{File, OpenOptions};
+use std::io::Read;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use timberline_record::{Batch, BatchBuilder, Codec, TimestampType};
-use timberline_storage::disk::{RealDisk, is_in_memory};
+use timberline_storage::disk::{FileRange, RealDisk, is_in_memory};
 use timberline_storage::{
     EntryKind, Error, FRAME_HEADER_LEN, FramesOutcome, Listener, LogConfig, RaftLog, ReadOutcome,
     ReplicaId, ReplicaSpec, Snapshot, Store, StoreOptions, check_file,
@@ -368,4 +370,41 @@ fn damage_in_the_page_cache_is_found_before_a_follower_gets_it() {
         }
         assert_eq!(log.segments().quarantined().pop(), Some(0..1));
     });
+}
+
+#[test]
+fn a_segment_is_not_pooled_while_a_socket_has_its_pages() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(&open(dir.path()), 12 * MIB);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let socket = listener.accept().unwrap().0;
+    socket.set_nonblocking(true).unwrap();
+    let sent = {
+        let log = open(dir.path()).log(ReplicaId(1)).unwrap();
+        let batches = log
+            .records()
+            .read_blocking(&mut log.records().cursor(3), 1)
+            .unwrap();
+        let copy = batches[0].to_vec();
+        assert!(FileRange::of(&copy).is_none());
+        copy[..FileRange::of(&batches[0]).unwrap().send(socket).unwrap()].to_vec()
+    };
+    // The socket outlives the process that filled it.
+    let options = StoreOptions {
+        pool_bytes: 64 * MIB,
+        pool_step_bytes: 4 * MIB,
+        ..StoreOptions::default()
+    };
+    let store = Store::open(Arc::new(RealDisk::new()), dir.path(), options)
+        .unwrap()
+        .store;
+    store.remove_replica(ReplicaId(1)).unwrap();
+    (0..2).for_each(|_| store.checkpoint_now(false).unwrap());
+    assert!(store.stats().pool_bytes > 0);
+    store.step_pool();
+    assert_eq!(store.stats().pool_bytes, 0);
+    let mut received = Vec::new();
+    client.read_to_end(&mut received).unwrap();
+    assert!(received == sent && !sent.is_empty());
 }

@@ -77,7 +77,7 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
         busy: BusyTime::default(),
         producer_guard: parking_lot::Mutex::default(),
     });
-    let (input, output) = tokio::io::split(connection);
+    let (input, output) = tokio::io::split(connection.with_zero_copy());
     let (responses, pending) = mpsc::channel(PENDING_MAX);
     let mut frames = Frames::new(&server, input);
     let reading = async {

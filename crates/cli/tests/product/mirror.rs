@@ -445,3 +445,19 @@ fn a_rejected_group_fails_the_mirror() {
         .run(&["mirror", "--from", &address, "--verify"])
         .fails(0, &["verifying: "]);
 }
+
+/// The source sends the large ones from their files, between small ones that it copies.
+#[test]
+fn batches_of_all_sizes_are_copied_from_a_restarted_source() {
+    let ((mut source, address), target) = (source_with(&[]), Broker::start());
+    source.run(&["topic", "create", "t"]).ok();
+    let lines = [9, 120_000, 9, 20_000, 100_000]
+        .map(|count| (0..count).map(|n| n.to_string()).collect::<String>() + "\n");
+    for line in &lines {
+        source.run_with(&["produce", "t"], line).ok();
+    }
+    source.stop();
+    source.spawn(&["--kafka-listen", &address]);
+    target.run(&["mirror", "--from", &address, "-e"]).ok();
+    assert!(target.run(&["consume", "t", "-e"]).ok().out == lines.concat());
+}

@@ -6,16 +6,17 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::serve::IncomingStream;
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use socket2::{SockRef, TcpKeepalive};
+use timberline_storage::disk::FileRange;
 use timberline_storage::next_descriptor;
 use timberline_tls::{Accepts, Incoming, PeerCertificate};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Sleep;
@@ -296,6 +297,7 @@ pub struct Origin {
 /// broker.
 pub struct Connection {
     stream: Incoming,
+    uses_zero_copy: bool,
     handshake: PeerCertificate,
     listener: &'static str,
     lifecycle: Arc<Lifecycle>,
@@ -348,6 +350,7 @@ impl Connection {
             first_bytes: listener.first_bytes,
             write_timeout: listener.write_timeout,
             stalled: None,
+            uses_zero_copy: false,
             close_signal: Box::pin(closing(lifecycle, listener.closes_on_withdrawal)),
             connections: listener.connections.clone(),
             _slot: slot,
@@ -356,6 +359,12 @@ impl Connection {
 }
 
 impl Connection {
+    /// Without TLS, sends large batches directly from their files. They must all be committed.
+    pub fn with_zero_copy(mut self) -> Connection {
+        self.uses_zero_copy = true;
+        self
+    }
+
     /// The remote address.
     pub fn peer(&self) -> SocketAddr {
         self.peer
@@ -479,12 +488,46 @@ impl AsyncWrite for Connection {
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let result = Pin::new(&mut this.stream).poll_write_vectored(context, bytes);
+        let result = match &mut this.stream {
+            Incoming::Plain(socket) if this.uses_zero_copy => {
+                poll_zero_copy(socket, context, bytes)
+            }
+            stream => Pin::new(stream).poll_write_vectored(context, bytes),
+        };
         this.apply_write_timeout(context, result)
     }
 
     fn is_write_vectored(&self) -> bool {
         self.stream.is_write_vectored()
+    }
+}
+
+/// Sends the first slice from its file, or else copies the slices before the next one that has a file.
+fn poll_zero_copy(
+    socket: &mut TcpStream,
+    context: &mut Context<'_>,
+    slices: &[io::IoSlice<'_>],
+) -> Poll<io::Result<usize>> {
+    let Some(range) = slices.first().and_then(|first| FileRange::of(first)) else {
+        let copied = slices
+            .iter()
+            .take_while(|slice| FileRange::of(slice).is_none());
+        let copied = &slices[..copied.count()];
+        // Writing no bytes would look like a closed connection.
+        let is_empty = copied.iter().all(|slice| slice.is_empty());
+        return Pin::new(socket)
+            .poll_write_vectored(context, if is_empty { slices } else { copied });
+    };
+    loop {
+        ready!(socket.poll_write_ready(context))?;
+        match socket.try_io(Interest::WRITABLE, || range.send(&*socket)) {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+                ) => {}
+            sent => return Poll::Ready(sent),
+        }
     }
 }
 

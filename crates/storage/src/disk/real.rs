@@ -78,7 +78,7 @@ impl Disk for RealDisk {
             return Err(Errno::ISDIR.into());
         }
         Ok(Arc::new(RealFile {
-            file,
+            file: Arc::new(file),
             direct_writer: match mode {
                 OpenMode::ReadOnly => OnceLock::from(None),
                 _ => OnceLock::new(),
@@ -212,9 +212,9 @@ fn unsafe_option(mounts: &str, mount_id: u64) -> Option<&'static str> {
 /// open.
 #[derive(Debug)]
 struct RealFile {
-    file: File,
+    file: Arc<File>,
     /// Opened by the first direct write. `None` if that failed.
-    direct_writer: OnceLock<Option<Box<Mutex<DirectWriter>>>>,
+    direct_writer: OnceLock<Option<Box<DirectWriter>>>,
     direct_unsupported: Arc<AtomicBool>,
     quota: Arc<Quota>,
 }
@@ -433,6 +433,16 @@ impl DiskFile for RealFile {
         }
     }
 
+    fn evict(&self) -> bool {
+        let _ = rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed);
+        // Without `mincore`, no map allows zero-copy.
+        !permits_mincore()
+            || self
+                .len()
+                .and_then(|len| Mapping::new(&self.file, len))
+                .is_ok_and(|map| map.is_evicted())
+    }
+
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
@@ -491,6 +501,12 @@ impl DiskFile for RealFile {
 }
 
 impl MappedFile for Mapping {
+    fn allow_zero_copy(&self) {
+        if permits_mincore() {
+            self.register();
+        }
+    }
+
     fn bytes(self: Arc<Self>, from: u64, len: usize) -> Bytes {
         let range = map_range(self.len(), from, len);
         self.slice(range)

@@ -84,6 +84,7 @@ pub(crate) struct Arrived {
     file: PoolFile,
     from_dir: PathBuf,
     is_reusable: bool,
+    may_be_in_sockets: bool,
 }
 
 #[derive(Debug)]
@@ -146,6 +147,8 @@ impl Shared {
         let (bytes, is_reusable) = (segment.end(), segment.is_reusable());
         let (from, name) = (segment.path.clone(), format!("{:016x}", segment.id.0));
         let is_wanted = self.options.pool_bytes > 0 && bytes > self.options.pool_step_bytes;
+        // A reader that still has the segment may yet send from it.
+        let may_be_in_sockets = Arc::strong_count(&segment) > 1 || segment.allows_zero_copy();
         if !is_wanted || !(segment.release_if_unreferenced() || self.has_bug(Bug::ReuseHeld)) {
             return false;
         }
@@ -164,6 +167,7 @@ impl Shared {
             file: PoolFile { path, bytes },
             from_dir,
             is_reusable,
+            may_be_in_sockets,
         });
         self.pool.wake.notify_one();
         true
@@ -231,6 +235,14 @@ impl Shared {
             if !matches!(&error, Error::Io { source, .. } if source.kind() == ErrorKind::NotFound) {
                 self.poison(error.to_string());
             }
+            return self.remove_from_pool(file);
+        }
+        // Overwriting or truncating a page would change what a socket has yet to deliver.
+        let evict = || {
+            self.open(&file.path, OpenMode::ReadOnly)
+                .is_ok_and(|file| file.evict())
+        };
+        if arrived.may_be_in_sockets && !evict() {
             return self.remove_from_pool(file);
         }
         let erased = arrived.is_reusable.then(|| self.erase_ends(&file));

@@ -110,6 +110,10 @@ pub(crate) struct Segment {
     deleted: AtomicBool,
     /// Whether the file may be reused within its topic after deletion.
     reusable: AtomicBool,
+    /// Whether this process created the segment.
+    is_new: bool,
+    /// Whether it did so from a pooled file.
+    pub(crate) is_reused: bool,
     /// Whether the last batch was replicated from a leader.
     follower: AtomicBool,
     /// This process wrote all bytes from this position to `end`, and has not evicted them from the
@@ -158,6 +162,8 @@ impl Segment {
             recorded: AtomicBool::new(true),
             deleted: AtomicBool::new(false),
             reusable: AtomicBool::new(false),
+            is_new: false,
+            is_reused: false,
             follower: AtomicBool::new(false),
             trusted_from: TrustedFrom::new(end),
             verified: Verified::default(),
@@ -189,8 +195,11 @@ impl Segment {
         let path = shared.segment_path(&header.spec, header.id);
         let context = || Error::io(format!("creating {}", path.display()));
         let dir = path.parent().map(PathBuf::from).unwrap_or_default();
-        let reused = may_reuse.then(|| shared.take_from_pool(header, map_len));
-        let (file, reserved) = match reused.flatten() {
+        let reused = may_reuse
+            .then(|| shared.take_from_pool(header, map_len))
+            .flatten();
+        let is_reused = reused.is_some();
+        let (file, reserved) = match reused {
             Some(file) => {
                 let len = file.len().unwrap_or(0);
                 (file, len / PAGE * PAGE)
@@ -208,6 +217,8 @@ impl Segment {
         shared.dirs.changed(&dir);
         let segment = Segment {
             trusted_from: TrustedFrom::new(FIRST_FRAME),
+            is_new: true,
+            is_reused,
             age: SegmentAge::new(true),
             index: Mutex::new(Some(Arc::new(SparseIndex::new()))),
             reserved: AtomicU64::new(reserved),
@@ -300,6 +311,12 @@ impl Segment {
     /// index.
     pub(crate) fn is_reusable(&self) -> bool {
         self.reusable.load(Ordering::Acquire) && self.is_sealed() && self.damaged.lock().is_empty()
+    }
+
+    /// Whether sockets, including those of an earlier process, may refer to the segment's pages.
+    /// Segments without a cold read are exempt, so that their pages can be reused.
+    pub(crate) fn allows_zero_copy(&self) -> bool {
+        !self.is_new || self.verified.count() > 0
     }
 
     pub(crate) fn allow_reuse(&self) {
@@ -439,10 +456,19 @@ impl Segment {
     /// Syncs the file. A failure poisons the directory before another sync can start, because a
     /// retry would succeed although the bytes are lost.
     pub(crate) fn sync(self: &Arc<Self>, shared: &Shared) -> Result<()> {
+        self.sync_with(shared, |file| file.sync())
+    }
+
+    /// Like [`Segment::sync`], for any call that can consume the error of a write.
+    pub(crate) fn sync_with(
+        self: &Arc<Self>,
+        shared: &Shared,
+        sync: impl FnOnce(&dyn DiskFile) -> std::io::Result<()>,
+    ) -> Result<()> {
         let handle = self.handle(shared)?;
         let _guard = self.syncing.lock();
         shared.check_poison()?;
-        let synced = handle.file.sync();
+        let synced = sync(&*handle.file);
         shared.fatal(synced.map_err(|error| Error::io(format!("syncing {}", self.name()))(error)))
     }
 
@@ -517,6 +543,9 @@ impl Segment {
                 map
             }
         };
+        if self.allows_zero_copy() {
+            map.allow_zero_copy();
+        }
         if map.is_resident(from, len) {
             return Ok(map.bytes(from, len));
         }

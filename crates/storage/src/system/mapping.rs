@@ -7,18 +7,23 @@
 use std::fs::File;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::{io, slice};
 
 use bytes::Bytes;
 use memmap2::{Advice, MmapOptions, MmapRaw};
 
 use super::seccomp::permits_mincore;
+use super::zero_copy::Registration;
 
 /// A memory map that starts at the beginning of a file. Its length is independent of the file's
 /// length.
 #[derive(Debug)]
 pub(crate) struct Mapping {
+    /// Declared first, so that it is dropped before the memory is unmapped.
+    registration: OnceLock<Registration>,
+    /// A map does not keep its descriptor open.
+    file: Weak<File>,
     raw: MmapRaw,
     /// The mapped length in bytes. Stored separately because `raw` reports 1 for an empty map on
     /// some systems.
@@ -27,11 +32,23 @@ pub(crate) struct Mapping {
 
 impl Mapping {
     /// Maps `[0, len)` of the file for reading.
-    pub(crate) fn new(file: &File, len: u64) -> io::Result<Self> {
+    pub(crate) fn new(file: &Arc<File>, len: u64) -> io::Result<Self> {
         let len = usize::try_from(len)
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "map exceeds memory"))?;
-        let raw = MmapOptions::new().len(len).map_raw_read_only(file)?;
-        Ok(Self { raw, len })
+        let raw = MmapOptions::new().len(len).map_raw_read_only(&**file)?;
+        Ok(Self {
+            registration: OnceLock::new(),
+            file: Arc::downgrade(file),
+            raw,
+            len,
+        })
+    }
+
+    /// Lets slices of this map be sent without a copy.
+    pub(crate) fn register(&self) {
+        let address = self.raw.as_ptr().addr();
+        self.registration
+            .get_or_init(|| Registration::new(address, self.len, self.file.clone()));
     }
 
     pub(crate) fn mapped_bytes(&self) -> usize {
@@ -63,6 +80,15 @@ impl Mapping {
                 .populate(range)
                 .is_err_and(|error| error.raw_os_error() == Some(libc::EFAULT));
         }
+        self.all_pages_are(range, true)
+    }
+
+    /// Whether no page is in the page cache. Needs `mincore`.
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.all_pages_are(0..self.len, false)
+    }
+
+    fn all_pages_are(&self, range: Range<usize>, resident: bool) -> bool {
         let page = rustix::param::page_size();
         let from = range.start / page * page;
         let mut pages = vec![0; (range.end - from).div_ceil(page)];
@@ -72,7 +98,7 @@ impl Mapping {
             let start = self.raw.as_mut_ptr().add(from);
             libc::mincore(start.cast(), range.end - from, pages.as_mut_ptr())
         };
-        status == 0 && pages.iter().all(|page| page & 1 == 1)
+        status == 0 && pages.iter().all(|page| page & 1 == u8::from(resident))
     }
 
     /// Maps the pages of a range. Reports EFAULT instead of raising SIGBUS. Kernels before 5.14
