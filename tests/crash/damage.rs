@@ -1,7 +1,7 @@
 //! Ends a simulated run by corrupting, deleting or truncating one file while the store is stopped.
 //!
 //! - One corrupt checkpoint table causes no data loss.
-//! - Journal corruption is detected, unless it is in the last group commit and looks like a torn
+//! - Journal corruption is detected, unless it is in the last group commits and looks like a torn
 //!   write. After detection, logs reject appends, and journal-only data is reported as damaged or
 //!   truncated.
 //! - A damaged segment loses only the affected records, which are reported as damaged. The log

@@ -90,8 +90,10 @@ pub(crate) struct Replica {
     pub(crate) path: Vec<NodeId>,
     /// Entries up to this index were reported durable.
     pub(crate) acked: u64,
-    /// The acknowledged index before the last group commit.
+    /// The acknowledged index when the last finished group commit began.
     pub(crate) before_last_commit: u64,
+    /// The same for each group commit in flight.
+    pub(crate) before_commits: BTreeMap<u64, u64>,
     pub(crate) committed: u64,
     /// Terms and votes, indexed by version: first the recovered pair, then each pair set since
     /// recovery.
@@ -139,6 +141,7 @@ impl Replica {
             path: vec![0],
             acked: 0,
             before_last_commit: 0,
+            before_commits: BTreeMap::new(),
             committed: 0,
             hard_versions: vec![(0, 0)],
             hard_acked: 0,
@@ -294,6 +297,9 @@ impl Replica {
         self.path.truncate(index as usize + 1);
         self.acked = self.acked.min(index);
         self.before_last_commit = self.before_last_commit.min(index);
+        for acked in self.before_commits.values_mut() {
+            *acked = index.min(*acked);
+        }
         self.recount();
     }
 

@@ -81,6 +81,7 @@ stats! {
     truncations, log_starts, removed, crashes, kills, power_losses, crashes_in_recovery, tails_cut,
     failed_writes, full_disks, refused, clean_stops, poisoned, damage_episodes, quarantined, broken_logs,
     tables_lost, files_deleted, installs_begun, installs, transactions, reused_segments,
+    commits_begun, commits_out_of_order, external_journals,
 }
 
 /// The result of a run.
@@ -107,6 +108,8 @@ pub(crate) struct Profile {
     /// The relative probability of a group commit step. A high value makes the journal wrap
     /// quickly.
     group_commits: u64,
+    /// The probability that a group commit uses grouped syncs, in percent.
+    grouped_percent: u64,
     /// Relative probabilities of small, medium, large and huge batches.
     pub(crate) sizes: [u64; 4],
 }
@@ -119,6 +122,7 @@ impl Profile {
             checkpoint: rng.pick(&[24, 24, 6, 1]),
             checkpoint_step: rng.pick(&[80, 80, 20, 5]),
             group_commits: rng.pick(&[110, 110, 300]),
+            grouped_percent: rng.pick(&[0, 0, 25, 80]),
             sizes: rng.pick(&[[60, 28, 10, 2], [30, 60, 10, 0], [90, 10, 0, 0]]),
         }
     }
@@ -133,8 +137,10 @@ pub(crate) struct Sim {
     store: Option<Store>,
     pub(crate) logs: BTreeMap<u64, Arc<RaftLog>>,
     pub(crate) replicas: BTreeMap<u64, Replica>,
-    /// The group commit in flight, and whether it has run.
-    group_commit: Option<(GroupCommit, bool)>,
+    /// The group commits in flight, each with a unique number and whether it has run.
+    group_commits: Vec<(u64, GroupCommit, bool)>,
+    /// Whether the journal moves in and out of the data directory.
+    moves_journal: bool,
     directs: Vec<(DirectSync, bool)>,
     /// Optional write-backs that precede a checkpoint. Each may run at any time or never.
     write_backs: Vec<WriteBack>,
@@ -238,7 +244,8 @@ impl Sim {
             store: None,
             logs: BTreeMap::new(),
             replicas: BTreeMap::new(),
-            group_commit: None,
+            group_commits: Vec::new(),
+            moves_journal: false,
             directs: Vec::new(),
             write_backs: Vec::new(),
             prewrite: false,
@@ -288,6 +295,7 @@ impl Sim {
     }
 
     fn history(&mut self, settings: &Settings) -> Check {
+        self.moves_journal = settings.damage.is_none() && self.rng.chance(15);
         self.maybe_schedule_crash();
         self.open()?;
         for _ in 0..settings.steps {
@@ -295,7 +303,10 @@ impl Sim {
             self.step()?;
             self.check_after_step()?;
         }
-        self.damage_episode(settings.damage)
+        match self.moves_journal {
+            true => self.crash(),
+            false => self.damage_episode(settings.damage),
+        }
     }
 
     fn maybe_schedule_crash(&mut self) {
@@ -413,6 +424,12 @@ impl Sim {
 
     fn begin_group_commit(&mut self) -> Check {
         let closing = self.rng.chance(20);
+        if let Err(error) = self
+            .store()
+            .set_grouped_syncs(self.rng.chance(self.profile.grouped_percent))
+        {
+            return self.check_error("enabling grouped syncs", error);
+        }
         let work = self.store().begin_group_commit(closing);
         self.stats.ring_full += u64::from(work.ring_full);
         self.write_backs.extend(work.write_back);
@@ -429,45 +446,59 @@ impl Sim {
         for direct in work.direct {
             self.directs.push((direct, false));
         }
-        if let Some(group_commit) = work.group_commit {
-            ensure!(self.group_commit.is_none(), "two cycles in flight");
-            self.group_commit = Some((group_commit, false));
-        }
+        self.add_group_commit(work.group_commit);
         Ok(())
     }
 
+    fn add_group_commit(&mut self, commit: Option<GroupCommit>) {
+        let Some(commit) = commit else { return };
+        self.stats.commits_begun += 1;
+        let number = self.stats.commits_begun;
+        for replica in self.replicas.values_mut() {
+            replica.before_commits.insert(number, replica.acked);
+        }
+        self.group_commits.push((number, commit, false));
+    }
+
+    /// Picks a group commit in flight that has run, or one that has not.
+    fn pick_group_commit(&mut self, has_run: bool) -> Option<usize> {
+        let all = 0..self.group_commits.len();
+        let matching: Vec<_> = all
+            .filter(|at| self.group_commits[*at].2 == has_run)
+            .collect();
+        (!matching.is_empty()).then(|| self.rng.pick(&matching))
+    }
+
     fn run_group_commit(&mut self) -> Check {
-        let store = self.store();
-        let Some((group_commit, ran)) = &mut self.group_commit else {
+        let Some(at) = self.pick_group_commit(false) else {
             return Ok(());
         };
-        if *ran {
-            return Ok(());
-        }
-        match store.run_group_commit(group_commit) {
+        match self.store().run_group_commit(&self.group_commits[at].1) {
             Ok(()) => {
-                *ran = true;
-                self.note("ran cycle".into());
+                self.group_commits[at].2 = true;
+                self.note(format!("ran cycle {}", self.group_commits[at].0));
                 Ok(())
             }
             Err(error) => {
-                self.group_commit = None;
+                self.group_commits.remove(at);
                 self.check_error("running a cycle", error)
             }
         }
     }
 
     fn finish_group_commit(&mut self) -> Check {
-        let Some((group_commit, true)) = self.group_commit.take_if(|(_, ran)| *ran) else {
+        let Some(at) = self.pick_group_commit(true) else {
             return Ok(());
         };
+        let (number, group_commit, _) = self.group_commits.remove(at);
+        self.stats.commits_out_of_order += u64::from(at > 0);
         let durable = |logs: &BTreeMap<u64, Arc<RaftLog>>| -> Vec<_> {
             let of = |(&id, log): (&u64, &Arc<RaftLog>)| (ReplicaId(id), log.durability());
             logs.iter().map(of).collect()
         };
         let before = durable(&self.logs);
         let updates = self.store().finish_group_commit(group_commit);
-        self.note(format!("finish cycle {updates:?}"));
+        self.note(format!("finish cycle {number} {updates:?}"));
         for (before, (id, after)) in before.iter().zip(durable(&self.logs)) {
             ensure!(
                 before.1 == after || updates.contains(&(id, after.index)),
@@ -475,7 +506,8 @@ impl Sim {
             );
         }
         for replica in self.replicas.values_mut() {
-            replica.before_last_commit = replica.acked;
+            let before = replica.before_commits.remove(&number).unwrap_or(0);
+            replica.before_last_commit = before.min(replica.acked);
         }
         self.record_durable()?;
         for (replica, index) in updates {
@@ -488,8 +520,11 @@ impl Sim {
         Ok(())
     }
 
-    /// Runs optional write-back or prewriting.
+    /// Runs optional write-back or prewriting, and syncs an external journal's position.
     fn step_optional_task(&mut self) -> Check {
+        if let Err(error) = self.store().sync_journal_position() {
+            return self.check_error("syncing the journal's position", error);
+        }
         if self.prewrite && self.rng.chance(50) {
             self.prewrite = false;
             return match self.store().prewrite() {
@@ -654,7 +689,7 @@ impl Sim {
             if self.disk.crashed() || self.store().poisoned().is_some() {
                 return Ok(());
             }
-            if self.group_commit.is_some() {
+            if !self.group_commits.is_empty() {
                 self.run_group_commit()?;
                 self.finish_group_commit()?;
                 continue;
@@ -679,7 +714,7 @@ impl Sim {
             }
             self.directs
                 .extend(work.direct.into_iter().map(|d| (d, false)));
-            self.group_commit = work.group_commit.map(|c| (c, false));
+            self.add_group_commit(work.group_commit);
         }
         Err("what waits never becomes durable".into())
     }
@@ -782,7 +817,7 @@ impl Sim {
                 .laps
                 .max(stats.journal_position / JOURNAL_BYTES_MIN);
         }
-        self.group_commit = None;
+        self.group_commits.clear();
         self.directs.clear();
         self.write_backs.clear();
         self.prewrite = false;
@@ -829,11 +864,22 @@ impl Sim {
 
     pub(crate) fn try_open(&mut self) -> Result<Opened, Error> {
         self.failures_before = self.failures();
-        Store::open(
-            Arc::new(self.disk.clone()) as Arc<dyn Disk>,
+        let opened = Store::open(
+            Arc::new(self.disk.clone()),
             Path::new(DIR),
             self.options.clone(),
-        )
+        )?;
+        if self.moves_journal {
+            self.lift_capacity();
+            opened.store.move_journal()?;
+            self.stats.external_journals += u64::from(opened.store.journal_dir() != Path::new(DIR));
+            let elsewhere = format!("/other-{}", opened.store.boot());
+            let next = self
+                .rng
+                .pick(&[None, None, Some(DIR), Some(&elsewhere), Some(&elsewhere)]);
+            self.options.journal_dir = next.map(PathBuf::from);
+        }
+        Ok(opened)
     }
 
     pub(crate) fn opened(&mut self, opened: Opened) -> Check {
@@ -921,9 +967,13 @@ impl Sim {
                 "r{id} came back from the dead"
             );
         }
+        // Damage to the frames of the last grouped syncs also looks like a torn write.
+        let may_look_torn = self.profile.grouped_percent > 0
+            && !clean
+            && self.replicas.values().any(|replica| replica.damaged);
         let promise = if self.ends_lost {
             Guarantee::Nothing
-        } else if self.journal_damaged {
+        } else if self.journal_damaged || may_look_torn {
             Guarantee::BeforeLastGroupCommit
         } else {
             Guarantee::All

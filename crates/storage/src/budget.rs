@@ -126,6 +126,12 @@ impl IoBudget {
         foreground.delay = (foreground.delay + took.saturating_sub(2 * fastest)) / 2;
     }
 
+    /// The duration of the fastest group commit, and the current delay of group commits.
+    pub(crate) fn latency(&self) -> (Duration, Duration) {
+        let foreground = self.foreground.lock();
+        (foreground.fastest.unwrap_or_default(), foreground.delay)
+    }
+
     pub(crate) fn is_idle(&self) -> bool {
         let foreground = self.foreground.lock();
         foreground.running == 0

@@ -52,6 +52,14 @@ timberline_record::injected_bugs! {
         /// Recovery accepts a group commit by position and checksum alone, and so replays stale
         /// data from before the journal wrapped around.
         StaleLap,
+        /// A group commit is acknowledged before an earlier one is synced.
+        AckOutOfOrder,
+        /// Recovery takes any later group commit as proof that a torn one was synced.
+        TrustSuccessor,
+        /// A group commit is acknowledged without its grouped syncs.
+        SkipGroupedSync,
+        /// Recovery assumes that every grouped sync has finished.
+        TrustGroupedSync,
         /// A checkpoint leaves out replicas without new entries.
         ForgetIdle,
         /// After conflicting entries are truncated, appends continue in the same segment.

@@ -149,8 +149,8 @@ pub trait DiskFile: Send + Sync + Debug {
     fn write_at(&self, pos: u64, bufs: &[&[u8]]) -> io::Result<()>;
 
     /// Like [`DiskFile::write_at`], but bypasses the page cache if the range consists of whole pages
-    /// and the file system allows it. A sync is still required. Must not run concurrently with other
-    /// writes.
+    /// and the file system allows it. A sync is still required. May run concurrently only with
+    /// writes of this kind to other pages.
     fn write_device_at(&self, pos: u64, buf: &[u8]) -> io::Result<()> {
         self.write_at(pos, &[buf])
     }

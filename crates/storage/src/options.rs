@@ -12,6 +12,9 @@ pub struct StoreOptions {
     /// The size of the journal ring in bytes. An existing journal keeps its size until
     /// [`Store::resize_journal`](crate::Store::resize_journal).
     pub journal_bytes: u64,
+    /// Where [`Store::move_journal`](crate::Store::move_journal) puts the journal: an absolute path,
+    /// or exactly that of the data directory. With `None`, it stays where it is.
+    pub journal_dir: Option<std::path::PathBuf>,
     /// A segment with at least this many new bytes in a group commit is synced directly instead of
     /// being copied into the journal.
     pub direct_sync_bytes: u64,
@@ -35,7 +38,8 @@ pub struct StoreOptions {
     /// A follower that lacks no more than this many bytes of sealed segments gets entries.
     pub snapshot_bytes_min: u64,
     /// Minimum interval between group commits under concurrent load, so that records share syncs
-    /// and wakeups. A single record is not delayed.
+    /// and wakeups. A single record is not delayed. Group commits that take over half as long
+    /// overlap instead.
     pub group_commit_interval: Duration,
     /// The number of threads that sync segments.
     pub sync_threads: usize,
@@ -83,6 +87,7 @@ impl Default for StoreOptions {
     fn default() -> Self {
         StoreOptions {
             journal_bytes: 128 << 20,
+            journal_dir: None,
             direct_sync_bytes: 256 << 10,
             write_back_bytes: 256 << 10,
             checkpoint_bytes: 256 << 20,

@@ -3,6 +3,8 @@
 pub(crate) mod checkpoint;
 pub(crate) mod compactors;
 pub(crate) mod erase;
+pub(crate) mod external;
+mod flusher;
 pub(crate) mod group_commit;
 pub(crate) mod hints;
 pub(crate) mod maintenance;
@@ -13,7 +15,7 @@ pub(crate) mod running;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use uuid::Uuid;
@@ -29,7 +31,8 @@ use crate::options::{LogConfig, StoreOptions};
 use crate::raft::scheduler::{Queue, Scheduler};
 use crate::raft::{LogParts, RaftLog};
 use crate::store::checkpoint::Checkpoints;
-use crate::store::group_commit::{Journal, JournalCounters};
+use crate::store::external::ExternalJournal;
+use crate::store::group_commit::{GroupCommit, Journal, JournalCounters};
 use crate::store::recovery::RecoveryReport;
 use crate::store::recovery::format::{IDENTITY, JOURNAL, TABLES};
 
@@ -52,6 +55,10 @@ pub(crate) struct Inner {
     pub(crate) scheduler: Arc<Scheduler>,
     pub(crate) logs: RwLock<BTreeMap<ReplicaId, Arc<RaftLog>>>,
     pub(crate) journal: Mutex<Journal>,
+    /// Synced group commits that wait for an earlier one. Held while any is finished.
+    pub(crate) finishing: Mutex<BTreeMap<u64, GroupCommit>>,
+    pub(crate) external: Mutex<Option<Arc<ExternalJournal>>>,
+    pub(crate) allows_grouped_syncs: AtomicBool,
     pub(crate) checkpoints: Mutex<Checkpoints>,
     /// Obsolete segments that could not be deleted.
     pub(crate) undeleted: Mutex<Vec<std::path::PathBuf>>,
@@ -315,7 +322,7 @@ impl Store {
             let reason = "the data directory was deleted or replaced while the broker was running";
             return shared.poison(reason.to_owned());
         }
-        let journal = shared.dir.join(JOURNAL);
+        let journal = self.journal_dir().join(JOURNAL);
         let opened = shared.disk.open(&journal, OpenMode::ReadOnly);
         if opened.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
             return shared.poison_for_deletion(&journal);
@@ -385,7 +392,7 @@ impl Store {
 }
 
 /// Durably creates a directory and its parents.
-fn create_all(disk: &dyn Disk, dir: &Path) -> Result<()> {
+pub(crate) fn create_all(disk: &dyn Disk, dir: &Path) -> Result<()> {
     let mut missing = Vec::new();
     let mut at = Some(dir);
     while let Some(path) = at.filter(|p| !p.as_os_str().is_empty()) {

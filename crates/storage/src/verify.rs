@@ -25,6 +25,7 @@ use crate::format::position::LogPosition;
 use crate::format::scan::FrameScan;
 use crate::format::table::{Table, TableFile, TableReplica};
 use crate::ids::{FileId, ReplicaId, ReplicaSpec};
+use crate::store::external::{Candidate, Mismatch, read_location, read_position};
 use crate::store::recovery::files::{self, Paths};
 use crate::store::recovery::lost;
 
@@ -153,6 +154,9 @@ struct Verifier<'a> {
     tails: BTreeMap<ReplicaId, (usize, LogPosition)>,
 }
 
+/// A journal's ring, its path, and the group commit that it must reach.
+type Journal = (Arc<dyn DiskFile>, PathBuf, u64);
+
 /// The progress of a frame scan.
 struct Walk {
     position: LogPosition,
@@ -199,6 +203,7 @@ impl Verifier<'_> {
                 }
             }
         }
+        let intact_tables = tables.len();
         let newest = tables.into_iter().max_by_key(|table| table.generation);
         let Some(table) = newest else {
             let what = "both checkpoint tables are damaged; checking the segments found on disk";
@@ -213,7 +218,9 @@ impl Verifier<'_> {
             let what = "the directory ID does not match the checkpoint table";
             self.damaged(file_damage(self.dir.join(IDENTITY), what));
         }
-        let journal = self.open(&self.dir.join(JOURNAL))?;
+        let Some((journal, path, position)) = self.find_journal(&table, intact_tables)? else {
+            return Ok(table);
+        };
         let ring = Ring::new(journal, table.journal_bytes, table.journal_from);
         let scan_options = ScanOptions::default();
         let scan = ring.scan(
@@ -232,14 +239,40 @@ impl Verifier<'_> {
         );
         if let Some((at, what)) = is_unreadable.then_some(unreadable).or(scan.damaged) {
             self.damaged(VerifiedDamage {
-                file: self.dir.join(JOURNAL).display().to_string(),
+                file: path.display().to_string(),
                 position: at % table.journal_bytes.max(1),
                 bytes: 0,
                 offsets: None,
                 what,
             });
+        } else if position > scan.seq {
+            self.damaged(file_damage(
+                path,
+                &format!("the journal {}", Mismatch::Outdated),
+            ));
         }
         Ok(table)
+    }
+
+    /// Returns the journal, or reports why an external one cannot be used.
+    fn find_journal(&mut self, table: &Table, tables: usize) -> Result<Option<Journal>> {
+        let path = self.dir.join(JOURNAL);
+        let dir = match (self.open(&path), read_location(self.disk, self.dir)?) {
+            (Err(error), Some(last)) if error.is_not_found() => last.journal_dir,
+            (internal, _) => return Ok(Some((internal?, path, 0))),
+        };
+        let candidate = Candidate::open(self.disk, &dir, OpenMode::ReadOnly)?;
+        let position = read_position(self.disk, self.dir)?;
+        if let Some(mismatch) = candidate.mismatch(table, tables, position) {
+            self.damaged(file_damage(
+                candidate.path(),
+                &format!("the journal {mismatch}"),
+            ));
+            return Ok(None);
+        }
+        Ok(candidate
+            .ring_file()
+            .map(|file| (file, candidate.path(), position.unwrap_or(0))))
     }
 
     /// Reads the directory ID from the identity file.

@@ -468,7 +468,7 @@ fn corrupt_version_in_one_table_loses_no_data() {
 fn newer_versions_are_rejected_and_left_unchanged() {
     // Change the low byte of the format version, first in the identity file and then in both
     // checkpoint tables.
-    for (files, supported_version) in [(&["identity"][..], 1), (&["table.0", "table.1"][..], 6)] {
+    for (files, supported_version) in [(&["identity"][..], 3), (&["table.0", "table.1"][..], 6)] {
         let disk = disk_with(&Tree::load(CLOSED));
         for name in files {
             let path = Path::new(DIR).join(name);
@@ -509,4 +509,14 @@ fn incremental_tables_and_the_scan_position_match_their_fixture() {
     assert_eq!(opened.store.scan_position().unwrap().0, 7);
     assert_eq!(values(&log(&opened, 1)), ["v"; 4]);
     assert_eq!(log(&opened, 1).producers().len(), 4);
+}
+
+#[test]
+fn an_external_journal_with_a_grouped_sync_matches_its_fixture() {
+    history::write_external().compare(history::EXTERNAL);
+    let opened = open(&disk_with(&Tree::load(history::EXTERNAL))).unwrap();
+    assert_eq!(opened.store.journal_dir(), Path::new("/data/fast"));
+    assert_eq!((opened.report.frames, opened.report.damage.len()), (0, 0));
+    log(&opened, 1).commit_to(1);
+    assert_eq!(values(&log(&opened, 1)), ["v"]);
 }

@@ -50,7 +50,7 @@ const LEVELS: [(u32, &str); 15] = [
     ),
     (14, "delayed delivery"),
     (15, "continuous balancing; `topic set-replication-factor`"),
-    (16, "incremental checkpoints"),
+    (16, "incremental checkpoints and grouped syncs"),
 ];
 const NEWEST: u32 = LEVELS[LEVELS.len() - 1].0;
 /// Maximum number of concurrent topic configuration requests.

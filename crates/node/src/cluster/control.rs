@@ -155,6 +155,7 @@ impl Reconciler {
         }
         if self.controller.metadata.table().feature_level() >= INCREMENTAL_CHECKPOINTS_LEVEL {
             self.replicas.store.allow_incremental_tables();
+            self.replicas.store.allow_grouped_syncs();
         }
         reassign_led(&self.controller, &self.replicas, &mut self.commit_samples).await;
         self.cleanup.run_pass(&self.controller).await;

@@ -219,28 +219,34 @@ struct RealFile {
     quota: Arc<Quota>,
 }
 
-/// A descriptor with `O_DIRECT`, and the aligned buffer that it requires.
+/// A descriptor with `O_DIRECT`, and the aligned buffers that it requires.
 #[derive(Debug)]
 struct DirectWriter {
     file: File,
-    buffer: AlignedBuf,
+    buffers: Mutex<Vec<AlignedBuf>>,
 }
 
 impl DirectWriter {
-    fn write(&mut self, mut pos: u64, bytes: &[u8]) -> io::Result<()> {
+    fn write(&self, mut pos: u64, bytes: &[u8]) -> io::Result<()> {
         // Allocators usually align large blocks.
         if bytes.as_ptr().addr().is_multiple_of(DIRECT_ALIGN) {
             return self.file.write_all_at(bytes, pos);
         }
+        let mut buffer = self
+            .buffers
+            .lock()
+            .pop()
+            .unwrap_or_else(|| AlignedBuf::new(0));
         for chunk in bytes.chunks(DIRECT_CHUNK) {
-            if self.buffer.first(chunk.len()).len() < chunk.len() {
-                self.buffer = AlignedBuf::new(chunk.len().next_power_of_two());
+            if buffer.first(chunk.len()).len() < chunk.len() {
+                buffer = AlignedBuf::new(chunk.len().next_power_of_two());
             }
-            let aligned = self.buffer.first(chunk.len());
+            let aligned = buffer.first(chunk.len());
             aligned.copy_from_slice(chunk);
             self.file.write_all_at(aligned, pos)?;
             pos += chunk.len() as u64;
         }
+        self.buffers.lock().push(buffer);
         Ok(())
     }
 }
@@ -368,12 +374,12 @@ impl DiskFile for RealFile {
 
     fn write_device_at(&self, pos: u64, buf: &[u8]) -> io::Result<()> {
         let writer = self.direct_writer.get_or_init(|| {
-            let (file, buffer) = (self.open_direct(true).ok()?, AlignedBuf::new(0));
-            Some(Box::new(Mutex::new(DirectWriter { file, buffer })))
+            let (file, buffers) = (self.open_direct(true).ok()?, Mutex::default());
+            Some(Box::new(DirectWriter { file, buffers }))
         });
         let is_aligned = (pos | buf.len() as u64).is_multiple_of(DIRECT_ALIGN as u64);
         let writer = writer.as_ref().filter(|_| is_aligned);
-        match writer.map(|writer| writer.lock().write(pos, buf)) {
+        match writer.map(|writer| writer.write(pos, buf)) {
             Some(written) if !written.as_ref().is_err_and(is_direct_unsupported) => written,
             _ => self.write_at(pos, &[buf]),
         }

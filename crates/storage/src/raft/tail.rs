@@ -97,8 +97,8 @@ pub(crate) struct PendingSync {
 /// The kind of sync that pending entries are waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PendingSyncKind {
-    /// The group commit in flight.
-    GroupCommit,
+    /// The group commit with this sequence number.
+    GroupCommit(u64),
     /// A direct sync of `file` up to `upto`, complete once a group commit records it. `synced`
     /// means that only the record is outstanding.
     Direct {

@@ -3,7 +3,9 @@
 mod cache;
 mod checkpoints;
 mod deletion;
+mod external;
 mod large;
+mod overlap;
 mod raft;
 mod rename;
 mod repair;

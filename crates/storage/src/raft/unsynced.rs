@@ -4,6 +4,9 @@
 //! A segment with many dirty bytes is synced directly. The next group commit records that sync, and
 //! the entries are acknowledged once that commit is durable. New frames wait while a direct sync of
 //! their segment runs, so the next sync covers more.
+//!
+//! A segment with fewer bytes may get a *grouped sync*: the group commit itself syncs it, together
+//! with others, and names the range instead of copying its frames.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,18 +26,21 @@ use crate::raft::tail::Pending;
 #[derive(Debug)]
 pub(crate) struct CommitContribution {
     pub(crate) log: Arc<RaftLog>,
+    seq: u64,
     /// The version of the included hard state.
     pub(crate) hard: Option<u64>,
     /// The commit index that the group commit records.
     pub(crate) commit: u64,
     /// The segments whose headers are included.
     pub(crate) new_files: Vec<Arc<Segment>>,
-    /// The number of included frames and snapshot installations.
-    pub(crate) entries: usize,
+    /// The size of the frames, however they become durable.
+    pub(crate) bytes: u64,
     /// The number of records in the included frames.
     pub(crate) records: usize,
     /// Direct syncs to start.
     pub(crate) direct: Vec<(Arc<Segment>, u64)>,
+    /// Syncs that must succeed before the group commit is finished.
+    pub(crate) grouped: Vec<(Arc<Segment>, u64)>,
     /// Ranges to write back early, which reduces the work of the next checkpoint.
     pub(crate) write_back: Vec<WriteBack>,
     /// Whether work remains for a later group commit.
@@ -44,12 +50,18 @@ pub(crate) struct CommitContribution {
 /// The size budget of a group commit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CommitBudget {
+    /// The sequence number of the group commit.
+    pub(crate) seq: u64,
     /// The size limit when adding frames, in bytes.
     pub(crate) frames: u64,
     /// The overall size limit, in bytes.
     pub(crate) total: u64,
     /// A file with this many new bytes is synced directly.
     pub(crate) direct_from: u64,
+    /// Otherwise, a file with this many new bytes gets a grouped sync.
+    pub(crate) grouped_from: u64,
+    /// The number of grouped syncs that may be added.
+    pub(crate) grouped_left: usize,
     /// Whether the journal is low on space. Frames that do not fit are then synced directly instead
     /// of waiting.
     pub(crate) low_on_space: bool,
@@ -105,7 +117,9 @@ impl Unsynced {
             hard: None,
             commit: 0,
             new_files: Vec::new(),
-            entries: 0,
+            seq: budget.seq,
+            bytes: 0,
+            grouped: Vec::new(),
             records: 0,
             direct: Vec::new(),
             write_back: Vec::new(),
@@ -127,10 +141,9 @@ impl Unsynced {
             self.pending_syncs.push_front(PendingSync {
                 _memory: MemoryGuard::new(&log.shared.held_bytes, 0),
                 last_index: install.last_index,
-                kind: PendingSyncKind::GroupCommit,
+                kind: PendingSyncKind::GroupCommit(budget.seq),
                 done: false,
             });
-            contribution.entries += 1;
             contribution.commit = install.last_index;
         }
         let later = self.new_files.split_off(files);
@@ -199,6 +212,14 @@ impl Unsynced {
                     upto,
                     synced: false,
                 }
+            } else if fits && bytes >= budget.grouped_from {
+                if contribution.grouped.len() == budget.grouped_left {
+                    contribution.more = true;
+                    return;
+                }
+                builder.grouped_sync(segment.id, first.pos, upto);
+                contribution.grouped.push((segment.clone(), upto));
+                PendingSyncKind::GroupCommit(budget.seq)
             } else if fits {
                 for frame in self.pending.iter().take(count) {
                     contribution.records += frame.records;
@@ -209,7 +230,6 @@ impl Unsynced {
                         frame.len,
                     );
                 }
-                contribution.entries += count;
                 if let Some((from, to)) =
                     segment.take_write_back(log.shared.options.write_back_bytes)
                 {
@@ -218,11 +238,12 @@ impl Unsynced {
                         .write_back
                         .push(WriteBack { segment, from, to });
                 }
-                PendingSyncKind::GroupCommit
+                PendingSyncKind::GroupCommit(budget.seq)
             } else {
                 contribution.more = true;
                 return;
             };
+            contribution.bytes += bytes;
             self.pending_syncs.push_back(PendingSync {
                 _memory: MemoryGuard::new(
                     &log.shared.held_bytes,
@@ -242,28 +263,18 @@ impl Unsynced {
     /// Handles a synced group commit. Returns the durable index if it advanced or a hard state
     /// became durable.
     fn group_commit_synced(&mut self, contribution: &CommitContribution) -> Option<u64> {
-        let voted = contribution
-            .hard
-            .filter(|&version| version > self.hard_durable);
-        if let Some(version) = voted {
-            self.hard_durable = version;
-        }
+        let before = (self.hard_durable, self.commit_durable);
+        self.hard_durable = self.hard_durable.max(contribution.hard.unwrap_or(0));
         self.commit_durable = self.commit_durable.max(contribution.commit);
+        let has_changed = before != (self.hard_durable, self.commit_durable);
         for file in &contribution.new_files {
             file.set_recorded();
         }
-
-        if contribution.entries > 0 {
-            for mark in self
-                .pending_syncs
-                .iter_mut()
-                .filter(|m| m.kind == PendingSyncKind::GroupCommit)
-            {
-                mark.done = true;
-            }
+        for sync in &mut self.pending_syncs {
+            sync.done |= sync.kind == PendingSyncKind::GroupCommit(contribution.seq);
         }
         let moved = self.advance();
-        moved.or(voted.map(|_| self.durable))
+        moved.or(has_changed.then_some(self.durable))
     }
 
     /// Handles a completed direct sync. The next direct sync may start with the group commit that

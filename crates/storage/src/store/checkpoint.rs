@@ -294,6 +294,12 @@ impl Store {
             return Err(error);
         }
         shared.report_sync(SyncKind::Table, started.elapsed());
+        if let Some(external) = self.external_journal() {
+            let writer = self.inner.journal.lock().ring.writer().clone();
+            shared.fatal(external.relabel(&writer, |label| {
+                label.generation = checkpoint.table.generation
+            }))?;
+        }
         shared
             .captured_durably
             .store(checkpoint.number, Ordering::Release);

@@ -1,33 +1,47 @@
 //! Group commit in three steps: begin, run and finish. The threads of [`crate::Running`] drive the
 //! steps in production; seeded tests interleave them.
 //!
-//! Lock order: journal → checkpoints, and journal → log state → log segments → queue.
+//! Lock order: finishing → journal → checkpoints, and journal → log state → log segments → queue.
 //!
-//! A group commit is written only after its predecessor is synced, so an intact group commit proves
-//! that all earlier ones were durable.
+//! Invariants (ADR 0067):
+//! - Group commits may be written in any order, but take effect in the order of their numbers.
+//! - Those in flight are together no larger than one may be. The first that proves another one
+//!   synced therefore lies within the range that recovery searches.
+//! - The first one after a start runs alone. If a later one survived without it, recovery from the
+//!   older checkpoint table would reuse the boot number, and then mistake that one for its own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::MutexGuard;
 
 use crate::bugs::Bug;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::files::segment::Segment;
 use crate::files::{Shared, SyncKind};
 use crate::format::journal::encoding::{GroupCommitBuilder, REMOVE_RECORD};
 use crate::format::journal::ring::Ring;
+use crate::format::journal::writer::Writer;
 use crate::ids::{FileId, ReplicaId};
 use crate::raft::unsynced::WriteBack;
 use crate::raft::{CommitBudget, CommitContribution, RaftLog};
 use crate::store::Store;
 use crate::store::erase::Erasure;
+use crate::store::recovery::format::{Identity, JournalFormat, write_identity};
 
 /// Journal bytes reserved for hard states, direct-sync records and segment headers while a
 /// checkpoint runs.
 const JOURNAL_RESERVE: u64 = 256 << 10;
+
+/// Maximum number of group commits in flight.
+pub(crate) const IN_FLIGHT_MAX: u64 = 3;
+/// Maximum number of grouped syncs in a group commit.
+const GROUPED_SYNCS_MAX: usize = 32;
+/// A grouped sync needs 1/N of the bytes of a direct sync. A smaller one would save too little,
+/// because it takes a request and writes a page again.
+const GROUPED_SYNC_DIVISOR: u64 = 8;
 
 /// The journal's state.
 #[derive(Debug)]
@@ -39,7 +53,10 @@ pub(crate) struct Journal {
     pub(crate) tail: u64,
     pub(crate) seq: u64,
     pub(crate) synced_seq: u64,
-    pub(crate) in_flight: bool,
+    /// The position after the group commit `synced_seq`.
+    pub(crate) synced_head: u64,
+    /// Whether new group commits use grouped syncs. `None` until they first do.
+    pub(crate) groups_syncs: Option<bool>,
     /// The last group commit that may contain replica removals.
     pub(crate) removal_seq: u64,
     /// Whether the last group commit was a closing mark, which only proves that its predecessor was
@@ -74,14 +91,33 @@ pub struct GroupCommit {
     at: u64,
     seq: u64,
     closing: bool,
+    writer: Arc<Writer>,
+    grouped: Vec<DirectSync>,
     bytes: Vec<u8>,
     contributions: Vec<CommitContribution>,
     recorded_syncs: Vec<(Arc<RaftLog>, FileId, u64)>,
 }
 
 impl GroupCommit {
+    pub(crate) fn seq(&self) -> u64 {
+        self.seq
+    }
+
+    pub(crate) fn grouped_syncs(&self) -> &[DirectSync] {
+        &self.grouped
+    }
+
+    /// The bytes that running this commit writes.
     pub(crate) fn size_bytes(&self) -> u64 {
-        self.bytes.len() as u64
+        self.bytes.len() as u64 + self.grouped.iter().map(DirectSync::size_bytes).sum::<u64>()
+    }
+
+    /// The number of logs with frames.
+    pub(crate) fn logs(&self) -> u64 {
+        self.contributions
+            .iter()
+            .filter(|part| part.bytes > 0)
+            .count() as u64
     }
 
     /// The number of records that this commit makes durable, excluding directly synced ones.
@@ -94,7 +130,7 @@ impl GroupCommit {
 }
 
 /// A sync of a segment that bypasses the journal.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct DirectSync {
     log: Arc<RaftLog>,
     segment: Arc<Segment>,
@@ -105,12 +141,20 @@ impl DirectSync {
     pub(crate) fn size_bytes(&self) -> u64 {
         self.upto.saturating_sub(self.segment.synced_pos())
     }
+
+    pub(crate) fn write_back(&self) -> WriteBack {
+        WriteBack {
+            segment: self.segment.clone(),
+            from: self.segment.synced_pos(),
+            to: self.upto,
+        }
+    }
 }
 
 /// Pending work for the flusher.
 #[derive(Debug, Default)]
 pub struct Work {
-    /// The group commit, which a single thread must run and finish.
+    /// The group commit, which any thread may run and finish.
     pub group_commit: Option<GroupCommit>,
     /// The direct syncs, which any thread may run and finish.
     pub direct: Vec<DirectSync>,
@@ -120,6 +164,8 @@ pub struct Work {
     pub prewrite: bool,
     /// Whether the remaining work must wait for a checkpoint to free journal space.
     pub ring_full: bool,
+    /// The size of all frames that this work makes durable.
+    pub(crate) frame_bytes: u64,
 }
 
 impl Work {
@@ -130,47 +176,96 @@ impl Work {
 }
 
 impl Store {
-    /// Builds a group commit from the pending writes. Returns no work while one is in flight. With
-    /// `closing`, an idle journal writes a mark that proves its last group commit durable.
+    /// Lets the flushers choose grouped syncs, whose journal record older releases cannot read.
+    pub fn allow_grouped_syncs(&self) {
+        self.inner
+            .allows_grouped_syncs
+            .store(true, Ordering::Relaxed);
+    }
+
+    /// Sets whether later group commits sync busy segments instead of copying their frames. A running
+    /// store decides this itself.
+    ///
+    /// # Errors
+    /// The identity file cannot be written. Unless a resource is short, that poisons the directory.
+    pub fn set_grouped_syncs(&self, enabled: bool) -> Result<()> {
+        let is_first = self.inner.journal.lock().groups_syncs.is_none();
+        if is_first && !enabled {
+            return Ok(());
+        }
+        if is_first && self.external_journal().is_none() {
+            let identity = Identity {
+                directory: self.directory_id(),
+                journal: JournalFormat::WithGroupedSyncs,
+            };
+            match write_identity(self.shared(), identity) {
+                Err(error) if error.is_shortage() => return Err(error),
+                written => self.shared().fatal(written)?,
+            }
+        }
+        self.inner.journal.lock().groups_syncs = Some(enabled);
+        Ok(())
+    }
+
+    /// Whether those in flight leave room for another group commit.
+    pub(crate) fn can_begin(&self, journal: &Journal) -> bool {
+        let in_flight = journal.seq - journal.synced_seq;
+        in_flight == 0
+            || in_flight < IN_FLIGHT_MAX
+                && journal.synced_seq > self.inner.recovered_group_commit
+                && journal.head - journal.synced_head <= journal.ring.commit_bytes_max() / 2
+    }
+
+    /// Builds a group commit from the pending writes. Returns no work while too many are in flight.
+    /// With `closing`, an idle journal writes a mark that proves its last group commit durable.
     pub fn begin_group_commit(&self, closing: bool) -> Work {
         let mut journal = self.inner.journal.lock();
         let mut work = Work::default();
-        if journal.in_flight || self.shared().poisoned().is_some() {
+        if !self.can_begin(&journal) || self.shared().poisoned().is_some() {
             return work;
         }
         let free = journal.ring.len() - (journal.head - journal.tail);
-        let total = free.min(journal.ring.commit_bytes_max());
+        let in_flight_bytes = journal.head - journal.synced_head;
+        let total = free.min(journal.ring.commit_bytes_max() - in_flight_bytes);
         // The padding to a whole block counts too.
         let usable = total.saturating_sub(crate::format::journal::encoding::BLOCK);
         let reserve = JOURNAL_RESERVE.min(journal.ring.len() / 8);
+        // Writes below this threshold must fit in one group commit, or they would wait forever.
+        let direct_from =
+            (self.shared().options.direct_sync_bytes).min(journal.ring.commit_bytes_max() / 2);
         let budget = CommitBudget {
+            seq: journal.seq + 1,
             frames: usable.min(free.saturating_sub(reserve)),
             total: usable,
-            // Writes below this threshold must fit in one group commit, or they would wait forever.
-            direct_from: self
-                .shared()
-                .options
-                .direct_sync_bytes
-                .min(journal.ring.commit_bytes_max() / 2),
+            direct_from,
+            grouped_from: match journal.groups_syncs == Some(true) {
+                true => direct_from / GROUPED_SYNC_DIVISOR,
+                false => u64::MAX,
+            },
+            grouped_left: GROUPED_SYNCS_MAX,
             low_on_space: free < journal.ring.commit_bytes_max() + reserve,
         };
         let removes = !self.scheduler().queue.lock().removed.is_empty();
         let mut builder = GroupCommitBuilder::new(std::mem::take(&mut journal.scratch));
         let mut contributions = Vec::new();
         let recorded_syncs = self.fill(&mut builder, budget, &mut contributions, &mut work);
+        let mut grouped = Vec::new();
         for contribution in &mut contributions {
+            let log = &contribution.log;
+            let sync = |(segment, upto)| DirectSync {
+                log: log.clone(),
+                segment,
+                upto,
+            };
             work.write_back.append(&mut contribution.write_back);
-            for (segment, upto) in contribution.direct.drain(..) {
-                journal.direct_running += 1;
-                work.direct.push(DirectSync {
-                    log: contribution.log.clone(),
-                    segment,
-                    upto,
-                });
-            }
+            work.direct.extend(contribution.direct.drain(..).map(sync));
+            grouped.extend(contribution.grouped.drain(..).map(sync));
+            work.frame_bytes += contribution.bytes;
         }
+        journal.direct_running += work.direct.len();
+        journal.direct_bytes += grouped.iter().map(DirectSync::size_bytes).sum::<u64>();
         let empty = builder.is_empty();
-        let idle = empty && work.direct.is_empty() && journal.direct_running == 0;
+        let idle = empty && in_flight_bytes == 0 && journal.direct_running == 0;
         if empty && !(closing && idle && !journal.closed && usable > 0) {
             journal.scratch = builder.into_scratch();
             return work;
@@ -184,6 +279,8 @@ impl Store {
             at: journal.head,
             seq: journal.seq,
             closing: empty,
+            writer: journal.ring.writer().clone(),
+            grouped,
             contributions,
             recorded_syncs,
             bytes,
@@ -194,7 +291,7 @@ impl Store {
             .map_or(0, |c| c.bytes.len() as u64);
         let counters = &self.inner.counters;
         counters.head.store(journal.head, Ordering::Relaxed);
-        journal.in_flight = true;
+        journal.closed = false;
         if !journal.prewriting && journal.ring.is_prewrite_due(journal.head) {
             journal.prewriting = true;
             work.prewrite = true;
@@ -205,7 +302,7 @@ impl Store {
     fn fill(
         &self,
         builder: &mut GroupCommitBuilder,
-        budget: CommitBudget,
+        mut budget: CommitBudget,
         contributions: &mut Vec<CommitContribution>,
         work: &mut Work,
     ) -> Vec<(Arc<RaftLog>, FileId, u64)> {
@@ -232,6 +329,7 @@ impl Store {
         for log in dirty {
             match log.add_to_group_commit(builder, budget) {
                 Some(contribution) => {
+                    budget.grouped_left -= contribution.grouped.len();
                     if contribution.more {
                         back.push(log);
                     }
@@ -255,25 +353,48 @@ impl Store {
         waiting
     }
 
-    /// Writes and syncs a group commit. Blocking.
+    /// Writes and syncs a group commit, and runs its grouped syncs. Blocking.
     ///
     /// # Errors
     /// Any error poisons the directory.
     pub fn run_group_commit(&self, commit: &GroupCommit) -> Result<()> {
-        let shared = self.shared();
-        let file = {
-            let mut journal = self.inner.journal.lock();
-            let written = journal.ring.write(commit.at, &commit.bytes);
-            shared.fatal(written)?;
-            journal.ring.file().clone()
-        };
-        if shared.has_bug(Bug::SkipJournalSync) {
+        self.write_to_journal(commit)?;
+        commit
+            .grouped
+            .iter()
+            .try_for_each(|sync| self.run_grouped_sync(sync))
+    }
+
+    /// Runs a group commit except for its grouped syncs, and returns the time that this took.
+    pub(crate) fn write_to_journal(&self, commit: &GroupCommit) -> Result<Duration> {
+        let (shared, started) = (self.shared(), Instant::now());
+        shared.fatal(commit.writer.write(commit.at, &commit.bytes))?;
+        if !shared.has_bug(Bug::SkipJournalSync) {
+            shared.fatal(commit.writer.sync())?;
+        }
+        let took = started.elapsed();
+        shared.report_sync(SyncKind::Journal, took);
+        Ok(took)
+    }
+
+    /// Any error poisons the directory. Blocking.
+    pub(crate) fn run_grouped_sync(&self, sync: &DirectSync) -> Result<()> {
+        let (shared, segment) = (self.shared(), &sync.segment);
+        if shared.has_bug(Bug::SkipGroupedSync) {
             return Ok(());
         }
-        let started = Instant::now();
-        let synced = file.sync().map_err(Error::io("syncing the journal"));
-        shared.fatal(synced)?;
-        shared.report_sync(SyncKind::Journal, started.elapsed());
+        if segment.synced_pos() >= sync.upto {
+            // Closing a segment syncs only the file.
+            return shared.fatal(sync_directory(shared, segment));
+        }
+        let end = segment.end().max(sync.upto);
+        shared.fatal(sync_segment(shared, segment, SyncKind::Direct))?;
+        segment.synced_to(end);
+        segment.drop_synced_pages(shared);
+        self.inner
+            .counters
+            .direct_syncs
+            .fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
@@ -298,10 +419,40 @@ impl Store {
         }
     }
 
-    /// Marks a synced group commit as durable and notifies the listener. Returns the replicas whose
-    /// durable index advanced.
+    /// Marks a synced group commit as durable, once all earlier ones are, and notifies the listener.
+    /// Returns the replicas whose durable index advanced.
     pub fn finish_group_commit(&self, commit: GroupCommit) -> Vec<(ReplicaId, u64)> {
-        let mut updates = BTreeMap::new();
+        let (shared, mut updates) = (self.shared(), BTreeMap::new());
+        if shared.has_bug(Bug::AckOutOfOrder) {
+            Store::mark_durable(&commit, &mut updates);
+        }
+        let mut waiting = self.inner.finishing.lock();
+        waiting.insert(commit.seq, commit);
+        while let Some(commit) = waiting.remove(&(self.synced_group_commit() + 1)) {
+            if let Some(external) = self.external_journal()
+                && shared.fatal(external.record_synced(commit.seq)).is_err()
+            {
+                break;
+            }
+            Store::mark_durable(&commit, &mut updates);
+            let mut journal = self.inner.journal.lock();
+            journal.synced_seq = commit.seq;
+            journal.synced_head += commit.bytes.len() as u64;
+            let counters = &self.inner.counters;
+            counters.synced_seq.store(commit.seq, Ordering::Relaxed);
+            counters.group_commits.fetch_add(1, Ordering::Relaxed);
+            journal.closed = commit.closing && commit.seq == journal.seq;
+            journal.scratch = commit.bytes;
+            if self.checkpoint_is_due(&journal) {
+                shared.want_checkpoint();
+            }
+        }
+        let updates: Vec<_> = updates.into_iter().collect();
+        shared.report_durable(&updates);
+        updates
+    }
+
+    fn mark_durable(commit: &GroupCommit, updates: &mut BTreeMap<ReplicaId, u64>) {
         let mut note = |log: &Arc<RaftLog>, moved: Option<u64>| {
             if let Some(index) = moved {
                 updates.insert(log.spec().replica, index);
@@ -317,22 +468,6 @@ impl Store {
             let durable = log.state.lock().unsynced.direct_sync_recorded(*file, *upto);
             note(log, durable);
         }
-        {
-            let mut journal = self.inner.journal.lock();
-            journal.in_flight = false;
-            journal.synced_seq = commit.seq;
-            let counters = &self.inner.counters;
-            counters.synced_seq.store(commit.seq, Ordering::Relaxed);
-            counters.group_commits.fetch_add(1, Ordering::Relaxed);
-            journal.closed = commit.closing;
-            journal.scratch = commit.bytes;
-            if self.checkpoint_is_due(&journal) {
-                self.shared().want_checkpoint();
-            }
-        }
-        let updates: Vec<_> = updates.into_iter().collect();
-        self.shared().report_durable(&updates);
-        updates
     }
 
     /// Syncs one segment, and also its directory if the directory entry is new. Blocking.
@@ -394,9 +529,18 @@ pub(crate) fn sync_segment(shared: &Shared, segment: &Arc<Segment>, kind: SyncKi
         Err(_) if segment.is_deleted() => return Ok(()),
         synced => synced?,
     }
-    if let Some(dir) = segment.path.parent() {
-        shared.dirs.sync(shared, dir)?;
-    }
+    sync_directory(shared, segment)?;
     shared.report_sync(kind, started.elapsed());
     Ok(())
+}
+
+fn sync_directory(shared: &Shared, segment: &Segment) -> Result<()> {
+    match segment
+        .path
+        .parent()
+        .map(|dir| shared.dirs.sync(shared, dir))
+    {
+        Some(Err(error)) if !(error.is_not_found() && segment.is_deleted()) => Err(error),
+        _ => Ok(()),
+    }
 }

@@ -5,9 +5,10 @@
 //! ```
 //!
 //! Each log has a contiguous prefix that is known to be durable: the bytes covered by the
-//! checkpoint table, by journaled frames, or by direct-sync records. Anything after the first gap
-//! was never acknowledged and is truncated. A corrupt frame within the prefix is quarantined, never
-//! truncated. Recovery ends with a checkpoint, so its result is durable before it is visible.
+//! checkpoint table, by journaled frames, or by direct-sync records. The intact frames of an
+//! unfinished grouped sync extend it. Anything after the first gap was never acknowledged and is
+//! truncated. A corrupt frame within the prefix is quarantined, never truncated.
+//! Recovery ends with a checkpoint, so its result is durable before it is visible.
 //! Appends never continue in a segment that may have stray bytes after its tail.
 //!
 //! If the journal or both tables are lost, `lost` rebuilds each log from its segments, up to the
@@ -22,6 +23,7 @@
 
 pub(crate) mod files;
 pub(crate) mod format;
+mod journal;
 pub(crate) mod lost;
 pub(crate) mod repaired;
 mod replica;
@@ -33,7 +35,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::{Mutex, RwLock};
-use uuid::Uuid;
 
 use crate::bugs::Bug;
 use crate::disk::{DirLock, DiskFile, OpenMode};
@@ -42,7 +43,7 @@ use crate::files::segment::Segment;
 use crate::files::{ACCEPT_READ_ERRORS, Shared};
 use crate::format::file_header::FIRST_FRAME;
 use crate::format::journal::encoding::{self, Record};
-use crate::format::journal::ring::{Ring, Scan, ScanOptions};
+use crate::format::journal::ring::{Ring, Scan};
 use crate::format::ranges::Ranges;
 use crate::format::table::{Table, TableReplica};
 use crate::options::LogConfig;
@@ -50,9 +51,12 @@ use crate::raft::RaftLog;
 use crate::raft::scheduler::Scheduler;
 use crate::store::checkpoint::{self, Checkpoints};
 use crate::store::erase::Erasure;
+use crate::store::external::{ExternalJournal, open_if_present};
 use crate::store::group_commit::{Journal, JournalCounters};
 use crate::store::{Inner, Opened, Store};
 use files::Listing;
+use format::{Identity, JournalFormat};
+use journal::FoundJournal;
 use replica::Replay;
 
 /// The findings of recovery.
@@ -95,6 +99,7 @@ struct DirectoryState {
     slots: [Arc<dyn DiskFile>; 2],
     ring: Ring,
     scan: Scan,
+    external: Option<ExternalJournal>,
 }
 
 /// Opens a locked directory.
@@ -113,7 +118,8 @@ pub(crate) fn open(
             report.damage.join("; ")
         )));
     }
-    if identity != Some(found.table.directory) {
+    let directory = found.table.directory;
+    if identity.is_none_or(|identity| identity.directory != directory) {
         if !lost::are_listed(&found.table, &listing) {
             return Err(Error::corrupt(
                 shared.dir.display().to_string(),
@@ -124,7 +130,8 @@ pub(crate) fn open(
         report.damage.push(
             "the identity file is missing or belongs to another directory; rewriting it".into(),
         );
-        format::write_identity(&shared, found.table.directory)?;
+        let journal = JournalFormat::of(found.external.is_some());
+        format::write_identity(&shared, Identity { directory, journal })?;
     }
     let boot = found.scan.boot + 1;
     // Assume that a lost checkpoint table was the newer one, so stray bytes may follow the last
@@ -140,7 +147,8 @@ pub(crate) fn open(
     shared.set_next_file(next_file.max(of_this_boot));
     let mut replay = Replay::new(&shared, &found.table, report.clean, &listing);
     replay.table_is_later = found.rebuilt;
-    for (_, bytes) in &found.scan.commits {
+    for (commit, bytes) in &found.scan.commits {
+        let is_proven = found.scan.is_proven(commit) || shared.has_bug(Bug::TrustGroupedSync);
         let mut replayed = Ok(());
         let whole = encoding::for_each_record(bytes, |record| {
             let made = match &record {
@@ -150,7 +158,12 @@ pub(crate) fn open(
             };
             shared.set_next_file(shared.next_file().max(made + 1));
             if replayed.is_ok() {
-                replayed = replay.record(&record);
+                replayed = replay.record(&match record {
+                    Record::GroupedSync { file, upto, .. } if is_proven => {
+                        Record::DirectSynced { file, upto }
+                    }
+                    other => other,
+                });
             }
         });
         whole.map_err(|m| Error::corrupt("the journal", m.0))?;
@@ -201,21 +214,16 @@ pub(crate) fn verify_row(
 
 fn read_directory_state(
     shared: &Shared,
-    identity: Option<Uuid>,
+    identity: Option<Identity>,
     listing: &Listing,
     report: &mut RecoveryReport,
 ) -> Result<DirectoryState> {
     let from_cache = shared.has_bug(Bug::TrustCache);
-    let open = |name: &str| match shared.disk.open(&shared.dir.join(name), OpenMode::Existing) {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        other => other.map(Some).map_err(Error::io(format!(
-            "opening {}",
-            shared.dir.join(name).display()
-        ))),
-    };
     let (mut tables, mut unreadable) = (Vec::new(), None);
     for name in format::TABLES {
-        let Some(slot) = open(name)? else {
+        let Some(slot) =
+            open_if_present(&*shared.disk, &shared.dir.join(name), OpenMode::Existing)?
+        else {
             continue;
         };
         match Table::read(&*slot, from_cache) {
@@ -231,12 +239,17 @@ fn read_directory_state(
             .map_err(Error::io("syncing the checkpoint tables"))?;
     }
     report.table_lost = tables.len() < format::TABLES.len() && !report.created;
-    let journal = open(format::JOURNAL)?;
+    let intact_tables = tables.len();
     let newest = tables.into_iter().max_by_key(|(_, table)| table.generation);
     let rebuilt = newest.is_none();
     if let Some(name) = unreadable.as_ref().filter(|_| rebuilt) {
         shared.give_up(name)?;
     }
+    let is_own = |identity: &Identity| {
+        (newest.as_ref()).is_none_or(|(_, table)| table.directory == identity.directory)
+    };
+    let journal = FoundJournal::find(shared, identity.filter(is_own))?;
+    let identity = identity.map(|identity| identity.directory);
     let identity = match (&newest, identity) {
         (None, None) => lost::identify(shared, listing)?,
         _ => identity,
@@ -247,7 +260,7 @@ fn read_directory_state(
             let what = "both checkpoint tables are damaged; rebuilding them from the logs";
             report.damage.push(what.into());
             report.ends_lost = true;
-            let ring = journal.clone().map(Ring::whole).transpose()?;
+            let ring = journal.ring_file().map(Ring::whole).transpose()?;
             let ring = ring.filter(|ring| ring.len() > 0);
             let bytes = format::journal_bytes(shared);
             // An unfinished snapshot installation may have allocated higher IDs.
@@ -270,29 +283,7 @@ fn read_directory_state(
             return Err(checkpoint::no_table(&shared.dir));
         }
     };
-    let journal = match journal {
-        Some(journal) => journal,
-        None => open_file(
-            shared,
-            &shared.dir.join(format::JOURNAL),
-            OpenMode::CreateOrOpen,
-        )?,
-    };
-    let len = journal.len().map_err(Error::io("reading the journal"))?;
-    if len < table.journal_bytes {
-        if table.clean && !report.table_lost {
-            // After a clean shutdown, the journal has nothing to replay.
-            format::reserve_journal(shared, &*journal, table.journal_bytes)?;
-        } else {
-            // Do not restore the journal's length until the loss is checkpointed, so that another
-            // restart also detects the loss.
-            report
-                .damage
-                .push("the journal is missing or truncated".into());
-            report.ends_lost = true;
-        }
-    }
-    journal.sync().map_err(Error::io("syncing the journal"))?;
+    let (ring, scan, external) = journal.read(shared, &table, intact_tables, report)?;
     let slots = [
         open_file(
             shared,
@@ -307,30 +298,6 @@ fn read_directory_state(
     ];
     // A missing file may have been recreated.
     shared.dirs.changed(&shared.dir);
-    let ring = Ring::new(journal, table.journal_bytes, table.journal_from);
-    let scan_options = ScanOptions {
-        any_boot: shared.has_bug(Bug::StaleLap),
-        from_cache,
-    };
-    let scan = ring.scan(
-        table.journal_from,
-        table.journal_seq,
-        table.boot,
-        scan_options,
-    )?;
-    // Nothing follows the checkpoint table of a clean shutdown.
-    if scan.is_unreadable && (!table.clean || report.table_lost) {
-        let name = shared.dir.join(format::JOURNAL).display().to_string();
-        shared.give_up(&name)?;
-        report.damage.push(format!("{name} cannot be read"));
-        report.ends_lost = true;
-    } else if let Some((_, reason)) = &scan.damaged {
-        // The lost group commits may have affected any log.
-        report
-            .damage
-            .push(format!("the journal is damaged: {reason}"));
-        report.ends_lost = true;
-    }
     Ok(DirectoryState {
         table,
         rebuilt,
@@ -338,6 +305,7 @@ fn read_directory_state(
         slots,
         ring,
         scan,
+        external,
     })
 }
 
@@ -369,6 +337,9 @@ fn assemble(
             scheduler,
             logs: RwLock::new(logs),
             undeleted: Mutex::default(),
+            finishing: Mutex::default(),
+            allows_grouped_syncs: false.into(),
+            external: Mutex::new(found.external.map(Arc::new)),
             recovered_group_commit: found.scan.seq,
             counters: JournalCounters {
                 head: head.into(),
@@ -381,7 +352,8 @@ fn assemble(
                 tail: found.table.journal_from,
                 seq: found.scan.seq,
                 synced_seq: found.scan.seq,
-                in_flight: false,
+                synced_head: head,
+                groups_syncs: None,
                 removal_seq: 0,
                 closed: true,
                 direct_running: 0,
@@ -431,6 +403,11 @@ fn conclude(store: &Store, report: &mut RecoveryReport, dead: Vec<Arc<Segment>>)
         store.run_checkpoint_syncs(&syncs)?;
     }
     store.finish_checkpoint(checkpoint)?;
+    if let Some(external) = store.external_journal() {
+        // An accepted loss lowers the position, but only once the checkpoint has recorded it.
+        external.record_synced(store.synced_group_commit())?;
+        external.sync_position()?;
+    }
     if report.ends_lost {
         let (file, len) = {
             let ring = &store.inner.journal.lock().ring;

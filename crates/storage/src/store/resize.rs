@@ -33,6 +33,7 @@ impl Store {
             let (wanted, space) = (new.saturating_sub(old), self.space());
             if wanted > space.free_bytes.saturating_sub(2 * space.margin_bytes)
                 && space.total_bytes > 0
+                && self.external_journal().is_none()
             {
                 return Err(Error::StorageFull { wanted });
             }
@@ -62,7 +63,7 @@ impl Store {
     }
 }
 
-fn erase(mut ring: Ring, positions: Range<u64>) -> Result<()> {
+pub(super) fn erase(ring: Ring, positions: Range<u64>) -> Result<()> {
     let mut steps = positions.clone().step_by(STEP_BYTES as usize);
     steps.try_for_each(|at| ring.erase(at, STEP_BYTES.min(positions.end - at)))
 }

@@ -1,4 +1,4 @@
-//! The background threads of a data directory: the flusher, sync threads, a thread for early
+//! The background threads of a data directory: flushers, sync threads, a thread for early
 //! write-back and journal prewriting, a maintenance thread (sealing, checkpoints, idle segments),
 //! the indexer, the segment pool thread, read-ahead threads and compaction threads.
 //!
@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -22,12 +22,12 @@ use crate::raft::seal::PendingSeal;
 use crate::raft::unsynced::WriteBack;
 use crate::store::Store;
 use crate::store::checkpoint::CheckpointSync;
-use crate::store::group_commit::DirectSync;
+use crate::store::flusher::Flusher;
+use crate::store::group_commit::{DirectSync, IN_FLIGHT_MAX};
 use crate::store::maintenance::run_segment_pool;
 
-/// How long the journal is idle before it writes a closing mark, which proves that the last group
-/// commit was synced.
-const CLOSING_MARK_DELAY: Duration = Duration::from_millis(300);
+/// How often the position of an external journal is synced, if it has changed.
+const POSITION_SYNC_INTERVAL: Duration = Duration::from_millis(500);
 /// Retry interval for seals that were blocked by a full disk or a reader.
 const SEAL_RETRY: Duration = Duration::from_secs(5);
 
@@ -40,17 +40,14 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// file system's journal.
 const SYNC_GROUP: usize = 8;
 
-/// A group commit with at least this many records suggests that more are about to arrive.
-const BUSY_RECORDS_MIN: usize = 4;
-
 /// A task for the sync threads.
-enum Sync {
+pub(super) enum Sync {
     Direct(DirectSync),
     Checkpoint(CheckpointSync, Sender<Result<()>>),
 }
 
 /// Optional background work that no caller waits for.
-enum OptionalTask {
+pub(super) enum OptionalTask {
     /// Write-back ahead of a checkpoint.
     WriteBack(WriteBack),
     /// Zeroing ahead of the journal's head.
@@ -81,11 +78,12 @@ impl Store {
                 run_pool(&store, &queue)
             })?);
         }
-        let (store, pool) = (self.clone(), work.clone());
         let (ahead, aheads) = channel();
-        threads.push(spawn(self, "flusher".into(), move || {
-            run_flusher(&store, &pool, &ahead);
-        })?);
+        let flusher = Arc::new(Flusher::new(self.clone(), work.clone(), ahead));
+        for _ in 0..IN_FLIGHT_MAX {
+            let flusher = flusher.clone();
+            threads.push(spawn(self, "flusher".into(), move || flusher.run())?);
+        }
         let store = self.clone();
         threads.push(spawn(self, "ahead".into(), move || {
             run_optional_tasks(&store, &aheads);
@@ -126,7 +124,7 @@ impl Store {
     }
 }
 
-fn spawn(
+pub(super) fn spawn(
     store: &Store,
     name: String,
     work: impl FnOnce() + Send + 'static,
@@ -145,94 +143,6 @@ fn spawn(
         .name(name)
         .spawn(contained)
         .map_err(Error::io("starting a thread"))
-}
-
-fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<OptionalTask>) {
-    let shared = store.shared();
-    let mut closing = false;
-    let mut wait_for_ring = false;
-    // The earliest start of the next group commit.
-    let mut next = Instant::now();
-    loop {
-        free_memory::release_if_due();
-        {
-            let mut queue = store.scheduler().queue.lock();
-            for probe in queue.probes.drain(..) {
-                probe.respond();
-            }
-            let has_work = queue.has_work();
-            if shared.poisoned().is_some() || (queue.stop && (!has_work || wait_for_ring)) {
-                if queue.stop {
-                    return;
-                }
-                store.scheduler().wake.wait(&mut queue);
-                continue;
-            }
-            if !has_work || wait_for_ring {
-                closing = store
-                    .scheduler()
-                    .wake
-                    .wait_for(&mut queue, CLOSING_MARK_DELAY)
-                    .timed_out();
-                // Do not block on the journal while holding the queue lock; that would invert the
-                // lock order.
-                let is_closed = || {
-                    store
-                        .inner
-                        .journal
-                        .try_lock()
-                        .is_some_and(|journal| journal.closed)
-                };
-                if closing && is_closed() && !wait_for_ring {
-                    // Work that arrived between the timeout and reacquiring the lock caused no
-                    // wakeup.
-                    if !queue.has_work() && queue.probes.is_empty() && !queue.stop {
-                        store
-                            .scheduler()
-                            .wake
-                            .wait_for(&mut queue, RELEASE_INTERVAL);
-                    }
-                    closing = false;
-                }
-            }
-        }
-        std::thread::sleep(next.saturating_duration_since(Instant::now()));
-        let started = Instant::now();
-        let work = store.begin_group_commit(closing);
-        closing = false;
-        wait_for_ring = work.ring_full && work.is_empty();
-        if work.ring_full || store.should_checkpoint_early(started) {
-            shared.want_checkpoint();
-        }
-        for direct in work.direct {
-            // The send cannot fail, because the sync threads live as long as this sender.
-            let _ = pool.send(Sync::Direct(direct));
-        }
-        for piece in work.write_back {
-            let _ = ahead.send(OptionalTask::WriteBack(piece));
-        }
-        if work.prewrite {
-            let _ = ahead.send(OptionalTask::Prewrite);
-        }
-        if let Some(commit) = work.group_commit {
-            let mut is_busy = commit.records() >= BUSY_RECORDS_MIN;
-            let written_at = Instant::now();
-            if shared
-                .budget
-                .sync(commit.size_bytes(), || store.run_group_commit(&commit))
-                .is_ok()
-            {
-                shared.budget.observe(written_at.elapsed());
-                // No acknowledgement has been sent yet, so new writes indicate concurrent
-                // producers.
-                is_busy |= !store.scheduler().queue.lock().dirty.is_empty();
-                store.finish_group_commit(commit);
-            }
-            if is_busy {
-                next = started + shared.options.group_commit_interval;
-            }
-        }
-    }
 }
 
 fn run_pool(store: &Store, queue: &Mutex<Receiver<Sync>>) {
@@ -260,13 +170,21 @@ fn run_pool(store: &Store, queue: &Mutex<Receiver<Sync>>) {
 
 /// Runs one small task at a time, which bounds the delay for journal syncs.
 fn run_optional_tasks(store: &Store, work: &Receiver<OptionalTask>) {
-    while let Ok(next) = work.recv() {
-        match next {
-            OptionalTask::WriteBack(piece) => store.run_write_back(&piece),
-            OptionalTask::Prewrite => {
-                // The result can be ignored, because any error has already poisoned the directory.
-                let _ = store.prewrite();
-            }
+    let mut synced_at = Instant::now();
+    let timeout = store
+        .external_journal()
+        .map_or(Duration::MAX, |_| POSITION_SYNC_INTERVAL);
+    // The results can be ignored, because any error has already poisoned the directory.
+    loop {
+        match work.recv_timeout(timeout.saturating_sub(synced_at.elapsed())) {
+            Ok(OptionalTask::WriteBack(piece)) => store.run_write_back(&piece),
+            Ok(OptionalTask::Prewrite) => drop(store.prewrite()),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
+        if synced_at.elapsed() >= timeout {
+            let _ = store.sync_journal_position();
+            synced_at = Instant::now();
         }
     }
 }

@@ -79,6 +79,7 @@ impl Tree {
                 history::write_compacted().store(history::COMPACTED);
                 history::write_tiered().store(history::TIERED);
                 history::write_incremental().store(history::INCREMENTAL);
+                history::write_external().store(history::EXTERNAL);
             }
         });
         let root = fixtures().join(fixture);

@@ -31,6 +31,8 @@ pub(crate) const COMPACTED: &str = "v4/closed";
 /// Fixture with evicted segments, and its pointer.
 pub(crate) const TIERED: &str = "v5/closed";
 pub(crate) const INCREMENTAL: &str = "v6/closed";
+/// A killed store whose journal is in another directory.
+pub(crate) const EXTERNAL: &str = "v6/external";
 pub(crate) const POINTER: TierPointer = TierPointer {
     root: ObjectId {
         term: 3,
@@ -478,5 +480,25 @@ pub(crate) fn write_incremental() -> Tree {
     store.remove_replica(spec(3).replica).unwrap();
     store.save_scan_position(timberline_storage::FileId(7));
     store.close().unwrap();
+    Tree::take(&disk, dir)
+}
+
+/// One batch with a grouped sync, and a journal in another directory.
+pub(crate) fn write_external() -> Tree {
+    let (disk, dir) = (FaultDisk::new(1), Path::new("/data"));
+    let options = StoreOptions {
+        journal_dir: Some(dir.join("fast")),
+        direct_sync_bytes: 512,
+        ..options()
+    };
+    let store = Store::open(Arc::new(disk.clone()), dir, options)
+        .unwrap()
+        .store;
+    store.move_journal().unwrap();
+    store.set_grouped_syncs(true).unwrap();
+    let log = store.create_replica(spec(1), config()).unwrap();
+    log.append_batch(1, &in_transaction("v", 5, 0), 5_000)
+        .unwrap();
+    run_pending_work(&store);
     Tree::take(&disk, dir)
 }

@@ -258,7 +258,7 @@ sections! {
         open_files_max: usize = 8000, 16 => 60_000;
         /// Minimum interval between journal syncs under concurrent writes. Adds up to this much
         /// latency and saves CPU time. A record that arrives alone does not wait. 0ms: sync as
-        /// often as the disk allows.
+        /// often as the disk allows. Syncs that take over half of the interval overlap instead.
         sync_interval: Span = Span(1), Span(0) => Span(SECOND);
         /// Number of threads that sync segments directly, in parallel.
         sync_threads: usize = 8, 1 => 256;

@@ -46,6 +46,9 @@ pub(crate) enum Record<'a> {
     },
     /// A finished direct sync: the file is durable up to `upto`.
     DirectSynced { file: FileId, upto: u64 },
+    /// A sync that runs while this group commit is written. Once a later group commit proves that
+    /// this one has finished, it counts as a direct sync.
+    GroupedSync { file: FileId, from: u64, upto: u64 },
     /// A segment was created.
     NewFile { header: FileHeader },
     /// A replica was created.
@@ -71,6 +74,7 @@ const CREATE: u8 = 5;
 const REMOVE: u8 = 6;
 const INSTALL: u8 = 7;
 const RENAME: u8 = 8;
+const GROUPED_SYNC: u8 = 9;
 
 /// The journal overhead per frame, in bytes.
 pub(crate) const FRAME_OVERHEAD: u64 = 21;
@@ -126,6 +130,13 @@ impl GroupCommitBuilder {
     pub(crate) fn direct_synced(&mut self, file: FileId, upto: u64) {
         self.bytes.u8(DIRECT_SYNCED);
         self.bytes.u64(file.0);
+        self.bytes.u64(upto);
+    }
+
+    pub(crate) fn grouped_sync(&mut self, file: FileId, from: u64, upto: u64) {
+        self.bytes.u8(GROUPED_SYNC);
+        self.bytes.u64(file.0);
+        self.bytes.u64(from);
         self.bytes.u64(upto);
     }
 
@@ -240,6 +251,11 @@ pub(crate) fn for_each_record<'a>(
             },
             DIRECT_SYNCED => Record::DirectSynced {
                 file: FileId(reader.u64()?),
+                upto: reader.u64()?,
+            },
+            GROUPED_SYNC => Record::GroupedSync {
+                file: FileId(reader.u64()?),
+                from: reader.u64()?,
                 upto: reader.u64()?,
             },
             NEW_FILE => Record::NewFile {

@@ -4,11 +4,13 @@
 //! length. During the first lap, zeros are written ahead of the head so that syncs hit initialized
 //! blocks. This is only an optimization, and a group commit may safely overtake the zeros.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::disk::DiskFile;
 use crate::error::{Error, Result, is_unreadable};
 use crate::format::journal::encoding::{self, BLOCK, GroupCommitHeader};
+use crate::format::journal::writer::Writer;
 
 /// The number of bytes zero-filled ahead of the head before the ring first wraps around.
 const PREWRITE_BYTES: u64 = 4 << 20;
@@ -16,7 +18,7 @@ const PREWRITE_BYTES: u64 = 4 << 20;
 const PREWRITE_RESUME_BYTES: u64 = 256 << 10;
 /// One prewrite chunk. A group commit waits for at most one chunk.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
-/// Maximum size of a group commit in bytes.
+/// Maximum size in bytes of a group commit, and of all that are in flight together.
 pub(crate) const COMMIT_BYTES_MAX: u64 = 8 << 20;
 /// Minimum read size during recovery. Most group commits are one block long and would otherwise
 /// need one read each.
@@ -26,6 +28,7 @@ const READ_BYTES: u64 = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct Ring {
     file: Arc<dyn DiskFile>,
+    writer: Arc<Writer>,
     len: u64,
     /// The absolute position up to which the file was initialized before the ring first wrapped
     /// around.
@@ -93,12 +96,27 @@ pub(crate) struct Scan {
     pub(crate) damaged: Option<(u64, String)>,
     /// Whether a block that may belong to a group commit could not be read.
     pub(crate) is_unreadable: bool,
+    /// The highest `synced_through` of each boot.
+    synced_through: BTreeMap<u64, u64>,
+}
+
+impl Scan {
+    /// Whether the process that wrote a group commit is known to have finished it.
+    pub(crate) fn is_proven(&self, commit: &GroupCommitHeader) -> bool {
+        self.synced_through.get(&commit.boot) >= Some(&commit.seq)
+    }
+
+    fn add_proof(&mut self, commit: &GroupCommitHeader) {
+        let known = self.synced_through.entry(commit.boot).or_default();
+        *known = commit.synced_through.max(*known);
+    }
 }
 
 impl Ring {
     /// Creates a ring of `len` bytes over the file, with its head at `head`.
     pub(crate) fn new(file: Arc<dyn DiskFile>, len: u64, head: u64) -> Ring {
         Ring {
+            writer: Arc::new(Writer::new(file.clone(), len)),
             file,
             len,
             prewritten: if head >= len { len } else { head },
@@ -124,36 +142,18 @@ impl Ring {
         COMMIT_BYTES_MAX.min(self.len / 8)
     }
 
-    /// Writes a padded group commit at an absolute position, without syncing.
-    pub(crate) fn write(&mut self, at: u64, bytes: &[u8]) -> Result<()> {
-        self.write_with(at, bytes, Ring::put_direct)
-    }
-
-    fn write_with(
-        &mut self,
-        at: u64,
-        bytes: &[u8],
-        put: fn(&Ring, u64, &[u8]) -> Result<()>,
-    ) -> Result<()> {
-        let end = at + bytes.len() as u64;
-        self.prewritten = self.prewritten.max(end.min(self.len));
-        let at = at % self.len;
-        let until_wrap = (self.len - at) as usize;
-        if bytes.len() <= until_wrap {
-            return put(self, at, bytes);
-        }
-        put(self, at, &bytes[..until_wrap])?;
-        put(self, 0, &bytes[until_wrap..])
+    pub(crate) fn writer(&self) -> &Arc<Writer> {
+        &self.writer
     }
 
     /// Overwrites at most 64 KiB at an absolute position with zeros, without syncing.
-    pub(crate) fn erase(&mut self, at: u64, len: u64) -> Result<()> {
-        self.write_with(at, &ZEROS[..len as usize], Ring::put)
+    pub(crate) fn erase(&self, at: u64, len: u64) -> Result<()> {
+        self.writer.write_cached(at, &ZEROS[..len as usize])
     }
 
     /// Whether zeros should be written ahead of this head.
     pub(crate) fn is_prewrite_due(&self, head: u64) -> bool {
-        self.prewritten < self.len.min(head + PREWRITE_BYTES - PREWRITE_RESUME_BYTES)
+        self.prewritten.max(head) < self.len.min(head + PREWRITE_BYTES - PREWRITE_RESUME_BYTES)
     }
 
     /// Writes one chunk of zeros after `head`, without syncing. No group commit may have begun past
@@ -165,22 +165,9 @@ impl Ring {
             return Ok(false);
         }
         let piece = &ZEROS[..ZEROS.len().min((end - from) as usize)];
-        self.put(from, piece)?;
+        self.writer.write_cached(from, piece)?;
         self.prewritten = from + piece.len() as u64;
         Ok(true)
-    }
-
-    /// A group commit is synced immediately and is rarely read, so caching it only costs CPU time.
-    fn put_direct(&self, at: u64, bytes: &[u8]) -> Result<()> {
-        self.file
-            .write_device_at(at, bytes)
-            .map_err(Error::io("writing the journal"))
-    }
-
-    fn put(&self, at: u64, bytes: &[u8]) -> Result<()> {
-        self.file
-            .write_at(at, &[bytes])
-            .map_err(Error::io("writing the journal"))
     }
 
     /// Reads whole blocks at an absolute position. Substitutes zeros for unreadable blocks, so that
@@ -236,16 +223,17 @@ impl Ring {
             if scan.head - from >= self.len {
                 return Ok(scan);
             }
-            let Some((at, later)) = self.find_later_commit(&scan, options)? else {
+            let later = self.commits_up_to_proof(&mut scan, options)?;
+            let (Some((at, next)), Some((_, proof))) = (later.first(), later.last()) else {
                 return Ok(scan);
             };
             let reason = format!(
                 "group commit {} is damaged, but group commit {} proves that it was synced",
                 scan.seq + 1,
-                later.seq
+                proof.seq
             );
             scan.damaged.get_or_insert((scan.head, reason));
-            (scan.head, scan.seq) = (at, later.seq - 1);
+            (scan.head, scan.seq) = (*at, next.seq - 1);
         }
     }
 
@@ -270,6 +258,7 @@ impl Ring {
             if !follows && !options.any_boot {
                 break;
             }
+            scan.add_proof(&header);
             scan.seq = header.seq;
             scan.boot = header.boot.max(scan.boot);
             scan.head += header.len.next_multiple_of(BLOCK);
@@ -278,56 +267,64 @@ impl Ring {
         Ok(())
     }
 
-    /// Searches for a later intact group commit that proves the missing one was synced. It must
-    /// start within the maximum commit size. Returns its absolute position.
-    fn find_later_commit(
+    /// Searches for a later intact group commit that proves the missing one was synced. Returns it
+    /// after the intact ones in between, with their absolute positions. Without a proof, those were
+    /// in flight with the missing one, and the result is empty.
+    fn commits_up_to_proof(
         &self,
-        scan: &Scan,
+        scan: &mut Scan,
         options: ScanOptions,
-    ) -> Result<Option<(u64, GroupCommitHeader)>> {
+    ) -> Result<Vec<(u64, GroupCommitHeader)>> {
         let len = (self.commit_bytes_max() + 2 * BLOCK).min(self.len);
-        let mut window = self.window(options);
-        for block in 0..len / BLOCK {
-            let at = scan.head + block * BLOCK;
+        let (mut window, mut later) = (self.window(options), Vec::new());
+        for at in (scan.head..scan.head + len).step_by(BLOCK as usize) {
             let Some(header) = encoding::peek(window.get(at, BLOCK)?) else {
                 continue;
             };
-            let later = header.seq > scan.seq
-                && header.boot >= scan.boot
-                && header.synced_through > scan.seq;
-            if later && window.commit_at(at)?.is_some() {
-                return Ok(Some((at, header)));
+            if header.seq <= scan.seq || header.boot < scan.boot || window.commit_at(at)?.is_none()
+            {
+                continue;
+            }
+            scan.add_proof(&header);
+            later.push((at, header));
+            if header.synced_through > scan.seq || options.any_successor {
+                // A restart may have discarded those of an earlier boot.
+                later.retain(|(_, commit)| commit.boot == header.boot);
+                return Ok(later);
             }
         }
-        Ok(None)
+        Ok(Vec::new())
     }
 
-    /// Finds the start of the newest unbroken run of group commits, for recovery without a
-    /// checkpoint table. Returns its position, the preceding sequence number and its boot number,
-    /// or `None` for an empty journal.
+    /// Finds the start of the unbroken run that holds the last synced group commit, for recovery
+    /// without a checkpoint table. Returns its position, the preceding sequence number and its boot
+    /// number, or `None` for an empty journal.
     pub(crate) fn oldest(&self) -> Result<Option<(u64, u64, u64)>> {
         let mut window = self.window(ScanOptions::default());
-        let mut commits = std::collections::BTreeMap::new();
+        let mut commits = BTreeMap::new();
         let mut at = 0;
         while at < self.len {
             match window.commit_at(at)? {
                 Some((header, _)) => {
-                    commits.insert(header.seq, (at, header));
+                    commits.insert((header.boot, header.seq), (at, header));
                     at += header.len.next_multiple_of(BLOCK);
                 }
                 None => at += BLOCK,
             }
         }
-        let mut oldest: Option<(u64, GroupCommitHeader)> = None;
-        for (_, (at, header)) in commits.into_iter().rev() {
+        let mut newest_first = commits.into_values().rev();
+        let mut oldest = newest_first.next();
+        let synced = oldest.map_or(0, |(_, newest)| newest.synced_through);
+        for (at, header) in newest_first {
             let end = (at + header.len.next_multiple_of(BLOCK)) % self.len;
-            let follows = |(next, later): &(u64, GroupCommitHeader)| {
-                later.seq == header.seq + 1 && later.boot >= header.boot && end == *next
+            // The group commits that were in flight may have gaps.
+            let precedes = |(next, later): (u64, GroupCommitHeader)| {
+                later.seq == header.seq + 1 && end == next
+                    || (synced..later.seq).contains(&header.seq)
             };
-            if !oldest.as_ref().is_none_or(follows) {
-                break;
+            if oldest.is_some_and(precedes) {
+                oldest = Some((at, header));
             }
-            oldest = Some((at, header));
         }
         Ok(oldest.map(|(at, header)| (at, header.seq - 1, header.boot)))
     }
@@ -337,6 +334,7 @@ impl Ring {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ScanOptions {
     pub(crate) any_boot: bool,
+    pub(crate) any_successor: bool,
     pub(crate) from_cache: bool,
 }
 
@@ -377,7 +375,7 @@ mod tests {
                 }
                 assert!(!ring.is_prewrite_due(head));
             }
-            ring.write(at, &commit).unwrap();
+            ring.writer.write(at, &commit).unwrap();
             assert_eq!(byte(&ring, at % ring.len()), 7);
             assert!(head >= ring.len() || ring.prewritten >= head);
         }
@@ -395,7 +393,7 @@ mod tests {
         let mut ring = ring(16 << 20, 0);
         assert!(ring.prewrite(0).unwrap());
         let commit = vec![7; 1 << 20];
-        ring.write(0, &commit).unwrap();
+        ring.writer.write(0, &commit).unwrap();
         while ring.prewrite(1 << 20).unwrap() {}
         assert_eq!((byte(&ring, 0), byte(&ring, (1 << 20) - 1)), (7, 7));
         assert_eq!(ring.prewritten, (1 << 20) + PREWRITE_BYTES);

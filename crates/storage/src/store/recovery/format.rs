@@ -24,14 +24,42 @@ pub(crate) const JOURNAL: &str = "journal";
 /// The name of the file that holds the format version and the directory ID.
 pub(crate) const IDENTITY: &str = "identity";
 const MAGIC: &[u8; 8] = b"TBLDIRID";
-const VERSION: u32 = 1;
 const IDENTITY_LEN: usize = 32;
 
-/// Returns the directory ID, or `None` if it is lost. Initializes an empty directory.
+/// The content of the identity file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Identity {
+    pub(crate) directory: Uuid,
+    pub(crate) journal: JournalFormat,
+}
+
+/// The version of the identity file. The journal has none, so this keeps older releases from it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum JournalFormat {
+    Basic = 1,
+    WithGroupedSyncs = 2,
+    /// May have grouped syncs too.
+    External = 3,
+}
+
+impl JournalFormat {
+    /// The lowest version for a journal in this place.
+    pub(crate) fn of(is_external: bool) -> JournalFormat {
+        match is_external {
+            true => JournalFormat::External,
+            false => JournalFormat::Basic,
+        }
+    }
+}
+
+/// Returns the identity, or `None` if it is lost. Initializes an empty directory.
 ///
 /// # Errors
 /// [`Error::NewerFormat`], without changing anything.
-pub(crate) fn open_or_create(shared: &Shared, report: &mut RecoveryReport) -> Result<Option<Uuid>> {
+pub(crate) fn open_or_create(
+    shared: &Shared,
+    report: &mut RecoveryReport,
+) -> Result<Option<Identity>> {
     let path = shared.dir.join(IDENTITY);
     match shared.disk.open(&path, OpenMode::Existing) {
         Ok(file) => {
@@ -46,7 +74,7 @@ pub(crate) fn open_or_create(shared: &Shared, report: &mut RecoveryReport) -> Re
                 // Power was lost while the directory was being created.
                 return create(shared, report).map(Some);
             }
-            let directory = match read_identity(&bytes, &path.display().to_string()) {
+            let identity = match read_identity(&bytes, &path.display().to_string()) {
                 Err(Error::Corrupt { .. }) => return Ok(None),
                 other => other?,
             };
@@ -57,7 +85,7 @@ pub(crate) fn open_or_create(shared: &Shared, report: &mut RecoveryReport) -> Re
                 .disk
                 .sync_dir(&shared.dir)
                 .map_err(io("the entries"))?;
-            Ok(Some(directory))
+            Ok(Some(identity))
         }
         Err(e) if e.kind() == ErrorKind::NotFound => match holds_data(shared) {
             true => Ok(None),
@@ -67,7 +95,7 @@ pub(crate) fn open_or_create(shared: &Shared, report: &mut RecoveryReport) -> Re
     }
 }
 
-fn read_identity(bytes: &[u8; IDENTITY_LEN], name: &str) -> Result<Uuid> {
+fn read_identity(bytes: &[u8; IDENTITY_LEN], name: &str) -> Result<Identity> {
     let mut reader = Reader::new(bytes);
     let bad = |_| Error::corrupt(name, "not a Timberline identity file");
     let magic = reader.raw(8).map_err(bad)?;
@@ -76,14 +104,22 @@ fn read_identity(bytes: &[u8; IDENTITY_LEN], name: &str) -> Result<Uuid> {
     if magic != MAGIC || crc != versioned_crc(version, &bytes[16..]) {
         return Err(Error::corrupt(name, "its checksum does not match"));
     }
-    if version != VERSION {
-        return Err(Error::NewerFormat {
-            what: name.to_owned(),
-            found: version,
-            known: VERSION,
-        });
-    }
-    reader.uuid().map_err(bad)
+    let journal = match version {
+        1 => JournalFormat::Basic,
+        2 => JournalFormat::WithGroupedSyncs,
+        3 => JournalFormat::External,
+        found => {
+            return Err(Error::NewerFormat {
+                what: name.to_owned(),
+                found,
+                known: JournalFormat::External as u32,
+            });
+        }
+    };
+    Ok(Identity {
+        directory: reader.uuid().map_err(bad)?,
+        journal,
+    })
 }
 
 /// Whether the directory has been used. A used directory is never reinitialized.
@@ -103,7 +139,7 @@ fn holds_data(shared: &Shared) -> bool {
     has_segments || TABLES.iter().any(used)
 }
 
-fn create(shared: &Shared, report: &mut RecoveryReport) -> Result<Uuid> {
+fn create(shared: &Shared, report: &mut RecoveryReport) -> Result<Identity> {
     report.created = true;
     let io = |what: &str| Error::io(format!("initializing {}: {what}", shared.dir.display()));
     let journal_bytes = journal_bytes(shared);
@@ -130,8 +166,12 @@ fn create(shared: &Shared, report: &mut RecoveryReport) -> Result<Uuid> {
         table.write(&*slot)?;
     }
     sync_ancestors(shared)?;
-    write_identity(shared, directory)?;
-    Ok(directory)
+    let identity = Identity {
+        directory,
+        journal: JournalFormat::Basic,
+    };
+    write_identity(shared, identity)?;
+    Ok(identity)
 }
 
 /// The size of a new journal in bytes.
@@ -150,12 +190,13 @@ pub(crate) fn reserve_journal(shared: &Shared, journal: &dyn DiskFile, bytes: u6
 }
 
 /// Writes the identity file after making the other directory entries durable.
-pub(super) fn write_identity(shared: &Shared, directory: Uuid) -> Result<()> {
+pub(crate) fn write_identity(shared: &Shared, identity: Identity) -> Result<()> {
+    let (directory, version) = (identity.directory, identity.journal as u32);
     let io = |what: &str| Error::io(format!("initializing {}: {what}", shared.dir.display()));
     let mut bytes = Vec::with_capacity(IDENTITY_LEN);
     bytes.raw(MAGIC);
-    bytes.u32(VERSION);
-    bytes.u32(versioned_crc(VERSION, directory.as_bytes()));
+    bytes.u32(version);
+    bytes.u32(versioned_crc(version, directory.as_bytes()));
     bytes.uuid(directory);
     let identity = open_file(shared, &shared.dir.join(IDENTITY), OpenMode::CreateOrOpen)?;
     shared

@@ -34,6 +34,8 @@ struct ReplicaReplay<'a> {
     new_files: Vec<FileHeader>,
     frames: Vec<(FileId, u64, &'a [u8])>,
     durable: BTreeMap<FileId, Ranges>,
+    /// See [`Link::may_be_torn_from`].
+    may_be_torn_from: BTreeMap<FileId, u64>,
     /// Whether the log needs a scan because it has new or uncommitted entries.
     touched: bool,
 }
@@ -101,6 +103,7 @@ impl<'a> Replay<'a> {
             row,
             new_files: Vec::new(),
             frames: Vec::new(),
+            may_be_torn_from: BTreeMap::new(),
             durable,
         };
         self.replicas.insert(replayed.row.spec.replica, replayed);
@@ -158,6 +161,21 @@ impl<'a> Replay<'a> {
                         .entry(file)
                         .or_default()
                         .add(FIRST_FRAME, upto);
+                    replayed
+                        .may_be_torn_from
+                        .entry(file)
+                        .and_modify(|from| *from = upto.max(*from));
+                    replayed.touched = true;
+                }
+            }
+            Record::GroupedSync { file, from, upto } => {
+                if let Some(replayed) = self.replica_of(file) {
+                    let durable = replayed.durable.entry(file).or_default();
+                    replayed
+                        .may_be_torn_from
+                        .entry(file)
+                        .or_insert(durable.end_at(from));
+                    durable.add(from, upto);
                     replayed.touched = true;
                 }
             }
@@ -385,7 +403,11 @@ impl<'a> ReplicaReplay<'a> {
                 sealed: false,
                 kind: SegmentKind::Uncompacted,
                 header: Some(*header),
+                may_be_torn_from: None,
             });
+        }
+        for link in &mut links {
+            link.may_be_torn_from = self.may_be_torn_from.get(&link.id).copied();
         }
         links
     }

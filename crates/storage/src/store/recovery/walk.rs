@@ -38,6 +38,8 @@ pub(crate) struct Link {
     pub(crate) kind: SegmentKind,
     /// The header, if the segment's creation is in the journal.
     pub(crate) header: Option<FileHeader>,
+    /// The start of a grouped sync that may not have finished. An invalid frame after it ends the log.
+    pub(crate) may_be_torn_from: Option<u64>,
 }
 
 impl Link {
@@ -49,6 +51,7 @@ impl Link {
             sealed: file.sealed,
             kind: file.kind,
             header: None,
+            may_be_torn_from: None,
         }
     }
 }
@@ -212,6 +215,9 @@ impl Walker<'_> {
                     ));
                     return Ok(false);
                 }
+                Err(fault) if fault != FrameFault::Unreadable && self.may_be_torn() => {
+                    return Ok(false);
+                }
                 Err(fault) => {
                     if !self.damage(segment, scan, fault)? {
                         return Ok(false);
@@ -220,6 +226,12 @@ impl Walker<'_> {
             }
         }
         Ok(true)
+    }
+
+    fn may_be_torn(&self) -> bool {
+        self.links[self.at]
+            .may_be_torn_from
+            .is_some_and(|from| self.pos >= from)
     }
 
     /// Gives up the next entry for now. It may have ended a transaction or trimmed the log.
