@@ -1,6 +1,7 @@
 //! Starts and stops a broker's node and listeners.
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -74,10 +75,30 @@ impl Broker {
         config: BrokerConfig,
         disk: Arc<dyn Disk>,
     ) -> BoxFuture<'static, Result<RunningBroker, Error>> {
-        Box::pin(Broker::open(config, disk))
+        Box::pin(Broker::open(config, disk, None))
     }
 
-    async fn open(mut config: BrokerConfig, disk: Arc<dyn Disk>) -> Result<RunningBroker, Error> {
+    /// Like [`Broker::start`], but first moves the journal to `journal_dir`, usually on another
+    /// device. The data directory records that location, so later starts need not name it.
+    ///
+    /// # Errors
+    /// See [`Broker::start`]. Also fails if `journal_dir` holds the journal of another data directory.
+    pub fn start_with_journal_dir(
+        config: BrokerConfig,
+        journal_dir: PathBuf,
+    ) -> BoxFuture<'static, Result<RunningBroker, Error>> {
+        Box::pin(Broker::open(
+            config,
+            Arc::new(RealDisk::new()),
+            Some(journal_dir),
+        ))
+    }
+
+    async fn open(
+        mut config: BrokerConfig,
+        disk: Arc<dyn Disk>,
+        journal_dir: Option<PathBuf>,
+    ) -> Result<RunningBroker, Error> {
         let started_at = Instant::now();
         let lifecycle = Lifecycle::new();
         host::fit_into_memory(&mut config, &lifecycle.warnings);
@@ -156,6 +177,7 @@ impl Broker {
             tls: tls.clone(),
             config,
             disk,
+            journal_dir,
             lifecycle: Arc::clone(&lifecycle),
             metrics,
             started: started_at,
@@ -174,7 +196,7 @@ impl Broker {
             }
         };
         let node = Arc::clone(running.node());
-        host::check_data_dir(node.config(), &lifecycle.warnings);
+        host::check_data_dir(node.config(), &running.journal_dir(), &lifecycle.warnings);
         let (health, grpc) = grpc::serve(&node, grpc_listener)?;
         let mut kafka_open = kafka.open.iter();
         let kafka_addr = kafka_open.find(|(name, ..)| *name == ListenerName::Main);

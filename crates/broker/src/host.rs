@@ -2,6 +2,7 @@
 //! reach.
 
 use std::convert::Infallible;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,22 +41,24 @@ pub(crate) fn check_limits(warnings: &Warnings) {
     warnings.set(WarningSubject::FileSize, text);
 }
 
-/// Warns if the data directory, which must exist, is on a file system whose syncs prove nothing.
-pub(crate) fn check_data_dir(config: &BrokerConfig, warnings: &Warnings) {
-    let dir = &config.storage.data_dir;
-    let text = is_in_memory(dir).then(|| {
-        let dir = dir.display();
-        format!(
-            "the data directory is in memory: all records in {dir} are lost when the machine stops"
-        )
-    });
-    let text = text.or_else(|| {
-        let (option, dir) = (ignores_syncs(dir)?, dir.display());
-        Some(format!(
-            "the data directory is mounted with `{option}`: a power loss can destroy acknowledged records in {dir}"
-        ))
-    });
+/// Warns if the data or the journal is on a file system whose syncs prove nothing.
+pub(crate) fn check_data_dir(config: &BrokerConfig, journal_dir: &Path, warnings: &Warnings) {
+    let text = durability_warning("data", &config.storage.data_dir)
+        .or_else(|| durability_warning("journal", journal_dir));
     warnings.set(WarningSubject::DataDir, text);
+}
+
+fn durability_warning(kind: &str, dir: &Path) -> Option<String> {
+    let name = dir.display();
+    if is_in_memory(dir) {
+        return Some(format!(
+            "the {kind} directory is in memory: all records in {name} are lost when the machine stops"
+        ));
+    }
+    let option = ignores_syncs(dir)?;
+    Some(format!(
+        "the {kind} directory is mounted with `{option}`: a power loss can destroy acknowledged records in {name}"
+    ))
 }
 
 /// Warns while the blocking pool lacks threads. The probe jobs also make the pool spawn a thread as

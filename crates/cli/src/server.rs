@@ -78,6 +78,16 @@ pub(crate) struct ServerArgs {
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
+    /// Move the journal to this directory, usually on another device; name the data directory to
+    /// move it back [default: where it is].
+    #[arg(
+        long,
+        value_name = "DIR",
+        env = "TIMBERLINE_JOURNAL_DIR",
+        conflicts_with = "ephemeral"
+    )]
+    journal_dir: Option<String>,
+
     /// TOML configuration file. Environment variables (TIMBERLINE_SECTION__KEY) and flags override
     /// it.
     #[arg(long, value_name = "FILE")]
@@ -245,13 +255,17 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), Failure> {
         .warnings
         .iter()
         .for_each(|warning| tracing::warn!("{warning}"));
+    // Container manifests may define variables with empty values.
+    let journal_dir = args.journal_dir.as_deref().filter(|dir| !dir.is_empty());
     let outcome = crate::runtime::run(match (args.ephemeral, args.supervisor) {
         (true, _) => Box::pin(ephemeral::until_stopped(
             parent,
             serve_ephemeral(args, &environment, config),
         )),
-        (false, Some(parent)) => Box::pin(ephemeral::until_stopped(parent, serve(config, true))),
-        (false, None) => Box::pin(serve(config, needs_kafka)),
+        (false, Some(parent)) => {
+            Box::pin(ephemeral::until_stopped(parent, serve(config, None, true)))
+        }
+        (false, None) => Box::pin(serve(config, journal_dir, needs_kafka)),
     });
     telemetry::finish_logging();
     outcome
@@ -352,12 +366,18 @@ fn configure(args: &ServerArgs, environment: &[(String, String)]) -> Result<Brok
     Ok(config)
 }
 
-async fn serve(config: BrokerConfig, needs_kafka: bool) -> Result<(), Failure> {
+async fn serve(
+    config: BrokerConfig,
+    journal_dir: Option<&str>,
+    needs_kafka: bool,
+) -> Result<(), Failure> {
     let _held = crate::runtime::hold_blocking_thread();
     let mut signals = Signals::listen()?;
     ignore_sighup()?;
     let spans = Spans::start(&config)?;
-    while let Stopped::ForNewAddress = serve_once(&config, needs_kafka, &mut signals).await? {}
+    while let Stopped::ForNewAddress =
+        serve_once(&config, journal_dir, needs_kafka, &mut signals).await?
+    {}
     spans.stop().await;
     tracing::info!("stopped");
     Ok(())
@@ -372,11 +392,16 @@ enum Stopped {
 
 async fn serve_once(
     config: &BrokerConfig,
+    journal_dir: Option<&str>,
     needs_kafka: bool,
     signals: &mut Signals,
 ) -> Result<Stopped, Failure> {
+    let starting = match journal_dir {
+        Some(dir) => Broker::start_with_journal_dir(config.clone(), dir.into()),
+        None => Broker::start(config.clone()),
+    };
     let broker = tokio::select! {
-        started = Box::pin(Broker::start(config.clone())) => started.map_err(start_failure)?,
+        started = starting => started.map_err(start_failure)?,
         name = signals.next() => {
             // Recovery can be interrupted safely; the next start continues it.
             return Err(Failure::failed(format!("received {name} before the broker was ready")));

@@ -45,6 +45,8 @@ pub struct Start {
     pub config: BrokerConfig,
     /// The disk that holds the data directory.
     pub disk: Arc<dyn Disk>,
+    /// Where to move the journal, if anywhere.
+    pub journal_dir: Option<std::path::PathBuf>,
     /// This host's advertised address.
     pub own_host: OwnHost,
     /// HOST:PORT advertised to gRPC clients.
@@ -125,6 +127,11 @@ impl RunningNode {
     /// The running node.
     pub fn node(&self) -> &Arc<Node> {
         &self.node
+    }
+
+    /// The directory that holds the journal.
+    pub fn journal_dir(&self) -> std::path::PathBuf {
+        self.node.replicas.store.journal_dir()
     }
 }
 

@@ -1,6 +1,7 @@
 //! Opens the data directory, and decides whether data that the disk cannot read is given up
 //! (ADR 0052).
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,15 +27,18 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn open_store(
     config: &BrokerConfig,
     disk: Arc<dyn Disk>,
+    journal_dir: Option<PathBuf>,
     tls: Option<&Arc<BrokerTls>>,
     lifecycle: &Lifecycle,
 ) -> Result<Opened, Error> {
     let (started, mut options) = (Instant::now(), options(config));
+    options.journal_dir = journal_dir.map(|dir| resolve(&dir, &config.storage.data_dir));
     let opened = loop {
         let (disk, dir) = (Arc::clone(&disk), config.storage.data_dir.clone());
         let attempt = options.clone();
         let opened = tokio::task::spawn_blocking(move || {
             let opened = Store::open(disk, &dir, attempt)?;
+            opened.store.move_journal()?;
             opened.store.measure_space();
             match opened.store.resize_journal() {
                 Err(error @ StorageError::StorageFull { .. }) => {
@@ -70,6 +74,16 @@ pub(super) async fn open_store(
     lifecycle.set_wait_reason(None);
     report(&opened, options.alone, started.elapsed());
     Ok(opened)
+}
+
+/// Returns `data_dir` if `dir` is another name for it, and otherwise an absolute path.
+fn resolve(dir: &Path, data_dir: &Path) -> PathBuf {
+    let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| absolute(path));
+    match real(dir) == real(data_dir) {
+        true => data_dir.to_owned(),
+        false => absolute(dir),
+    }
 }
 
 /// Whether a seed confirms that other brokers have everything that this one holds.
@@ -127,6 +141,7 @@ fn report(opened: &Opened, alone: bool, took: Duration) {
     let report = &opened.report;
     tracing::info!(
         directory = %opened.store.directory_id(), boot = opened.store.boot(), replicas = opened.logs.len(),
+        journal_dir = %opened.store.journal_dir().display(),
         cycles = report.group_commits, bytes_read = report.bytes_scanned, ?took, "data directory opened"
     );
 }

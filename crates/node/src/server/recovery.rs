@@ -95,6 +95,7 @@ pub(super) async fn run(
     let Start {
         config,
         disk,
+        journal_dir,
         lifecycle,
         metrics,
         started,
@@ -102,7 +103,7 @@ pub(super) async fn run(
         ..
     } = start;
     let tier = tier::open_service(&config)?;
-    let opened = open_store(&config, disk, tls.as_ref(), &lifecycle).await?;
+    let opened = open_store(&config, disk, journal_dir, tls.as_ref(), &lifecycle).await?;
     let clock = Arc::new(Clock::new(&opened.store, &opened.logs));
     let basis = BaseComponents::new(
         config,

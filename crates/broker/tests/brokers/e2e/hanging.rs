@@ -25,6 +25,7 @@ async fn start_node(directory: &Path) -> RunningNode {
     config.transactions.max_timeout = Span(TIMEOUT_MS as u64);
     let lifecycle = Lifecycle::new();
     let start = Start {
+        journal_dir: None,
         own_host: OwnHost::find(&config).await.unwrap(),
         grpc_address: config.listen.grpc.to_string(),
         http_address: config.listen.http.to_string(),
