@@ -37,6 +37,10 @@ var (
 	create   = flag.Int("create", 0, "only create the topic, with this many partitions")
 	replicas = flag.Int("replicas", 1, "the replication factor of a new topic")
 	ca       = flag.String("ca", "", "use TLS, and trust this certificate")
+	clients  = flag.Int("clients", 1, "producers; several spread their records over the partitions by key")
+	readers  = flag.Int("readers", 0, "read the topic with this many readers that do not decode")
+	files    = flag.Int("files", 1, "with -bare: append a batch to each of this many files, and then sync them all")
+	overlap  = flag.Int("overlap", 0, "with -bare: overwrite one file, with this many synced batches in flight")
 	bare     = flag.String("bare", "", "use plain files in this directory instead of a broker")
 )
 
@@ -87,14 +91,17 @@ func main() {
 	switch {
 	case *bare != "":
 		records = runBare(result)
+	case *readers > 0:
+		records = fetchUndecoded()
 	case *consume > 0:
 		records = read()
 	case *rate > 0:
 		records = writePaced(result)
 	default:
-		records = write()
+		records = inParallel(*clients, write)
 	}
 	result["records"] = float64(records)
+	result["bytes"] = float64(records) * float64(*size)
 	result["mb_per_second"] = float64(records) * float64(*size) / 1e6 / time.Since(began).Seconds()
 	json.NewEncoder(os.Stdout).Encode(result)
 }
@@ -150,13 +157,13 @@ func read() (records int64) {
 // Returns a producer that is connected and has its ID.
 func producer(linger time.Duration) *kgo.Client {
 	writer := client(kgo.DefaultProduceTopic(*topic), kgo.ProducerBatchMaxBytes(int32(*batch)), kgo.ProducerLinger(linger),
-		kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.MaxBufferedRecords((64<<20) / *size),
-		kgo.RecordPartitioner(kgo.UniformBytesPartitioner(*batch, false, false, nil)))
+		kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.MaxBufferedRecords((64<<20) / *size / *clients),
+		kgo.RecordPartitioner(kgo.UniformBytesPartitioner(*batch, false, *clients > 1, nil)))
 	check(writer.ProduceSync(context.Background(), &kgo.Record{Value: make([]byte, *size)}).FirstErr())
 	return writer
 }
 
-func write() int64 {
+func write(client int) int64 {
 	writer := producer(5 * time.Millisecond)
 	defer writer.Close()
 	value, ctx := randomBytes(*size), context.Background()
@@ -167,7 +174,11 @@ func write() int64 {
 	}
 	began := time.Now()
 	for n := 0; n < *limit && (n%256 != 0 || time.Since(began) < *length); n++ {
-		writer.Produce(ctx, &kgo.Record{Value: value, Timestamp: began}, done)
+		record := &kgo.Record{Value: value, Timestamp: began}
+		if *clients > 1 {
+			record.Key = binary.BigEndian.AppendUint32(nil, uint32(n**clients+client))
+		}
+		writer.Produce(ctx, record, done)
 	}
 	check(writer.Flush(ctx))
 	return acknowledged.Load()

@@ -11,7 +11,7 @@ COLORS = {"Timberline": "#1b7f5c", "Kafka, not synced": "#6b7280", "Kafka, synce
 
 
 def number(value: float) -> str:
-    return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
+    return f"{value:,.0f}" if value >= 10 else f"{value:.2f}"
 
 
 def cell(samples: list[float]) -> str:

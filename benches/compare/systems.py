@@ -24,7 +24,7 @@ def output(*command: object, **variables: object) -> str:
 class Cluster:
     """A system under test. The bare disk has no processes and no address."""
 
-    directory: Path
+    directories: list[Path]
     pids: list[int]
     address: str = ""
     tls_address: str = ""
@@ -41,7 +41,7 @@ class Cluster:
         if self.restart:
             self.pids = self.restart()
         os.sync()
-        for path in self.directory.rglob("*"):
+        for path in (path for directory in self.directories for path in directory.rglob("*")):
             if path.name != "ring":
                 with suppress(FileNotFoundError, IsADirectoryError), path.open("rb") as file:
                     os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
@@ -55,17 +55,25 @@ def free_port() -> int:
     return int(output(sys.executable, ROOT / "tests/common/ports.py"))
 
 
+def link(pattern: Path, disks: list[Path]) -> None:
+    """Puts the data directory of each broker, whose number replaces {} in the pattern, on its disk."""
+    for number, disk in enumerate(disks, 1):
+        path = Path(str(pattern).replace("{}", str(number)))
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.symlink_to(disk)
+
+
 @contextmanager
-def bare_disk(work: Path, _brokers: int) -> Iterator[Cluster]:
+def bare_disk(work: Path, _brokers: int, disks: list[Path]) -> Iterator[Cluster]:
     (work / "bare").mkdir()
     try:
-        yield Cluster(work / "bare", [])
+        yield Cluster(disks[:1] or [work / "bare"], [])
     finally:
         shutil.rmtree(work / "bare")
 
 
 @contextmanager
-def timberline(binary: Path, has_backup: bool, work: Path, brokers: int) -> Iterator[Cluster]:
+def timberline(binary: Path, has_backup: bool, work: Path, brokers: int, disks: list[Path]) -> Iterator[Cluster]:
     port, keys = free_port(), work / "certificates"
     env = {"TIMBERLINE_DEV_DIR": work / "cluster", "XDG_STATE_HOME": work / "state"}
     tls = ["kafka=optional", "client_certificates=false", f"certificate_file={keys}/broker.pem", f"key_file={keys}/broker.key"]
@@ -79,17 +87,18 @@ def timberline(binary: Path, has_backup: bool, work: Path, brokers: int) -> Iter
             output(binary, "dev", "restart", broker, **env)
         return pids()
 
+    link(work / "cluster/broker-{}/data", disks)
     try:
         output(binary, "dev", "up", "--brokers", brokers, "--base-port", port, "--detach", *options, **env)
         address = f"127.0.0.1:{port + 3}"
-        yield Cluster(work / "cluster", pids(), address, address, f"127.0.0.1:{port}", restart)
+        yield Cluster(disks or [work / "cluster"], pids(), address, address, f"127.0.0.1:{port}", restart)
     finally:
         output(binary, "dev", "down", **env)
         shutil.rmtree(work / "cluster")
 
 
 @contextmanager
-def kafka(synced: bool, work: Path, brokers: int) -> Iterator[Cluster]:
+def kafka(synced: bool, work: Path, brokers: int, disks: list[Path]) -> Iterator[Cluster]:
     """Only a single broker has a TLS listener."""
     port, keys = free_port(), work / "certificates"
     address, tls_address = f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}"
@@ -102,8 +111,9 @@ def kafka(synced: bool, work: Path, brokers: int) -> Iterator[Cluster]:
             "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SSL:SSL,CONTROLLER:PLAINTEXT;"
             f"ssl.keystore.type=PEM;ssl.keystore.location={keys}/store.pem"
         )
+    link(work / "kafka/data/{}", disks)
     try:
         output(KAFKA, "up", brokers, **env)
-        yield Cluster(work / "kafka/data", [int(pid) for pid in output(KAFKA, "pids", **env).split()], address, tls_address)
+        yield Cluster(disks or [work / "kafka/data"], [int(pid) for pid in output(KAFKA, "pids", **env).split()], address, tls_address)
     finally:
         output(KAFKA, "down", **env)
