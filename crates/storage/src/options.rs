@@ -75,7 +75,8 @@ pub struct StoreOptions {
     /// Whether logs may be tiered. If both checkpoint tables are lost, recovery then searches the
     /// segments for tier entries.
     pub tiered: bool,
-    /// The ID for a new directory, or `None` for a random one. Deterministic tests set it.
+    /// The ID for a new directory, or `None` for a random one. Deterministic tests set it, which
+    /// also fixes the tokens of an external journal.
     pub directory_id: Option<uuid::Uuid>,
     /// An optional way to recover the directory ID if the files that store it are lost.
     pub identify: Option<Identify>,

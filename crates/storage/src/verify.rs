@@ -266,13 +266,13 @@ impl Verifier<'_> {
         if let Some(mismatch) = candidate.mismatch(table, tables, position) {
             self.damaged(file_damage(
                 candidate.path(),
-                &format!("the journal {mismatch}"),
+                &format!("the journal {mismatch}; the broker does not start with it"),
             ));
             return Ok(None);
         }
         Ok(candidate
             .ring_file()
-            .map(|file| (file, candidate.path(), position.unwrap_or(0))))
+            .map(|file| (file, candidate.path(), position.map_or(0, |at| at.seq))))
     }
 
     /// Reads the directory ID from the identity file.

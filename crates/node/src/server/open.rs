@@ -41,8 +41,8 @@ pub(super) async fn open_store(
             opened.store.move_journal()?;
             opened.store.measure_space();
             match opened.store.resize_journal() {
-                Err(error @ StorageError::StorageFull { .. }) => {
-                    tracing::warn!(%error, "the journal keeps its size, because storage.journal_bytes does not fit");
+                Err(StorageError::StorageFull { .. }) => {
+                    tracing::warn!(dir = %opened.store.journal_dir().display(), "the journal keeps its size, because storage.journal_bytes does not fit");
                 }
                 resized => resized?,
             }

@@ -6,26 +6,26 @@
 //! Invariants:
 //! - The label is written after each checkpoint table, so it is at most one generation behind.
 //! - The position file never names a group commit that is not synced, and the label never names a
-//!   position that is not.
+//!   position or a token that is not.
+//! - A journal that has been used is overwritten only by the data directory that knows its token.
 
+mod candidate;
 mod relocate;
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
+pub(crate) use self::candidate::{Candidate, Mismatch, check_data_dir};
 use crate::disk::{DirLock, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result, is_unreadable};
-use crate::files::{ACCEPT_READ_ERRORS, Shared};
+use crate::files::Shared;
 use crate::format::journal::encoding::BLOCK;
-use crate::format::journal::external::{self as format, LABEL_OFFSETS, Label, Location, RingFile};
+use crate::format::journal::external::{Label, Location, Position, RingFile};
 use crate::format::journal::writer::Writer;
-use crate::format::table::Table;
-use crate::store::recovery::format::JOURNAL;
-use crate::store::{Store, create_all};
+use crate::store::Store;
 
 /// The files in the data directory that hold the journal's directory and its last synced group commit.
 pub(crate) const LOCATION: &str = "journal.location";
@@ -38,7 +38,7 @@ pub(crate) struct ExternalJournal {
     file: Arc<dyn DiskFile>,
     position: Arc<dyn DiskFile>,
     /// What the position file holds in the page cache.
-    recorded: AtomicU64,
+    recorded: Mutex<Position>,
     label: Mutex<Label>,
     _lock: DirLock,
 }
@@ -59,10 +59,27 @@ impl ExternalJournal {
 
     /// Call before a group commit is acknowledged. Writes only to the page cache.
     pub(crate) fn record_synced(&self, seq: u64) -> Result<()> {
-        let written = self.position.write_at(0, &[&format::encode_position(seq)]);
-        written.map_err(Error::io("writing the journal's position"))?;
-        self.recorded.store(seq, Ordering::Release);
-        Ok(())
+        self.record(|position| position.seq = seq)
+    }
+
+    fn record(&self, change: impl FnOnce(&mut Position)) -> Result<()> {
+        let mut position = self.recorded.lock();
+        change(&mut position);
+        let written = self.position.write_at(0, &[&position.encode()]);
+        written.map_err(Error::io("writing the journal's position"))
+    }
+
+    /// Gives both directories a new token. Call before the first group commit.
+    pub(crate) fn renew_token(&self, shared: &Shared, writer: &Writer) -> Result<()> {
+        let old = self.label.lock().token;
+        // A fixed ID asks for deterministic files.
+        let new = match shared.options.directory_id {
+            Some(_) => old + 1,
+            None => uuid::Uuid::new_v4().as_u64_pair().1,
+        };
+        self.record(|position| position.tokens = [old, new])?;
+        self.sync_position()?;
+        self.relabel(writer, |label| label.token = new)
     }
 
     pub(crate) fn sync_position(&self) -> Result<()> {
@@ -82,7 +99,7 @@ impl Store {
         let Some(external) = self.external_journal() else {
             return Ok(());
         };
-        let (shared, position) = (self.shared(), external.recorded.load(Ordering::Acquire));
+        let (shared, position) = (self.shared(), external.recorded.lock().seq);
         if external.label.lock().position == position {
             return Ok(());
         }
@@ -93,219 +110,14 @@ impl Store {
     }
 }
 
-/// What a directory holds in place of an external journal. Finding that out changes nothing.
-#[derive(Debug)]
-pub(crate) struct Candidate {
-    dir: PathBuf,
-    file: Option<Arc<dyn DiskFile>>,
-    label: Option<Label>,
-    lock: Option<DirLock>,
-}
-
-/// Why a journal cannot be used as it is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Mismatch {
-    #[error("is missing")]
-    Missing,
-    #[error("lacks its last group commits: it is an older copy, or damaged")]
-    Outdated,
-    #[error("belongs to another data directory")]
-    Foreign,
-    #[error("has no readable label")]
-    Unlabelled,
-    #[error("is newer than the data directory, which may be an older copy")]
-    Newer,
-}
-
-impl Candidate {
-    pub(crate) fn open(disk: &dyn Disk, dir: &Path, mode: OpenMode) -> Result<Candidate> {
-        // Locking a missing directory would create a file.
-        let lock = disk
-            .list(dir)
-            .is_ok()
-            .then(|| lock(disk, dir))
-            .transpose()?;
-        let file = open_if_present(disk, &dir.join(JOURNAL), mode)?;
-        let read = |at| {
-            let mut block = [0; BLOCK as usize];
-            file.as_ref()?.read_device_at(at, &mut block).ok()?;
-            Label::decode(&block)
-        };
-        let label = LABEL_OFFSETS
-            .into_iter()
-            .filter_map(read)
-            .max_by_key(|label| label.generation);
-        Ok(Candidate {
-            dir: dir.to_owned(),
-            file,
-            label,
-            lock,
-        })
-    }
-
-    /// Finds the journal where it is configured to be, or else where it last was.
-    pub(crate) fn find(shared: &Shared) -> Result<Candidate> {
-        let disk = &*shared.disk;
-        let has_journal =
-            |dir: &&PathBuf| disk.open(&dir.join(JOURNAL), OpenMode::ReadOnly).is_ok();
-        let configured = shared
-            .options
-            .journal_dir
-            .clone()
-            .filter(|dir| *dir != shared.dir);
-        let dirs: Vec<_> = configured
-            .into_iter()
-            .chain(read_location(disk, &shared.dir)?.map(|last| last.journal_dir))
-            .collect();
-        match dirs.iter().find(has_journal).or(dirs.first()) {
-            Some(dir) => Candidate::open(disk, dir, OpenMode::Existing),
-            None => Err(Error::Refused(format!(
-                "{} is missing or damaged; name the journal's directory with --journal-dir",
-                shared.dir.join(LOCATION).display()
-            ))),
-        }
-    }
-
-    pub(crate) fn path(&self) -> PathBuf {
-        self.dir.join(JOURNAL)
-    }
-
-    pub(crate) fn ring_file(&self) -> Option<Arc<dyn DiskFile>> {
-        Some(Arc::new(RingFile(self.file.clone()?)))
-    }
-
-    /// Compares the label with the newest of `tables` intact checkpoint tables, and with the position
-    /// file.
-    pub(crate) fn mismatch(
-        &self,
-        table: &Table,
-        tables: usize,
-        position: Option<u64>,
-    ) -> Option<Mismatch> {
-        match self.label {
-            None if self.file.is_none() => Some(Mismatch::Missing),
-            None => Some(Mismatch::Unlabelled),
-            Some(label) if label.directory != table.directory => Some(Mismatch::Foreign),
-            Some(label) if position.is_some_and(|position| position < label.position) => {
-                Some(Mismatch::Newer)
-            }
-            Some(_) if tables == 0 => None,
-            // A lost table may have been the newer one.
-            Some(label) if label.generation > table.generation + u64::from(tables == 1) => {
-                Some(Mismatch::Newer)
-            }
-            Some(label) => (label.generation + 1 < table.generation).then_some(Mismatch::Outdated),
-        }
-    }
-
-    /// Fails if the data directory is a copy whose original still refers to this journal.
-    pub(crate) fn check_owner(&self, shared: &Shared) -> Result<()> {
-        let disk = &*shared.disk;
-        let Some(last) = read_location(disk, &shared.dir)? else {
-            return Ok(());
-        };
-        let of_original = read_location(disk, &last.data_dir).ok().flatten();
-        // Locking fails for the two directories that this process holds, under any of their names.
-        let is_held = |dir: &Path| disk.list(dir).is_ok() && disk.lock(dir).is_err();
-        if is_held(&last.data_dir) || !of_original.is_some_and(|at| is_held(&at.journal_dir)) {
-            return Ok(());
-        }
-        Err(Error::Refused(format!(
-            "this data directory is a copy of {}, which needs the journal {}; nothing was changed. Copy the journal's directory too, and name that copy with --journal-dir. If this directory replaces the original, delete {}",
-            last.data_dir.display(),
-            self.path().display(),
-            last.data_dir.join(LOCATION).display()
-        )))
-    }
-
-    /// Fails unless an operator accepts the loss. A file that another directory may need is never
-    /// overwritten.
-    pub(crate) fn accept(&self, shared: &Shared, mismatch: Mismatch) -> Result<()> {
-        let can_be_reused = matches!(mismatch, Mismatch::Missing | Mismatch::Outdated);
-        if can_be_reused && shared.accept_loss(JOURNAL).is_ok() {
-            return Ok(());
-        }
-        Err(Error::Refused(format!(
-            "the journal {} {mismatch}; nothing was changed. Mount the right volumes, or name the journal's directory with --journal-dir. If the right journal is lost, {}create the file {}: the broker then starts without the records that only the journal held, and gets them from other replicas if there are any",
-            self.path().display(),
-            if can_be_reused {
-                ""
-            } else {
-                "move this one away and "
-            },
-            shared.dir.join(ACCEPT_READ_ERRORS).display()
-        )))
-    }
-
-    /// Creates a journal in place of any other. It appears only once `fill` has prepared its ring.
-    pub(crate) fn create(
-        &mut self,
-        disk: &dyn Disk,
-        label: Label,
-        fill: impl FnOnce(Arc<dyn DiskFile>) -> Result<()>,
-    ) -> Result<()> {
-        if self.lock.is_none() {
-            create_all(disk, &self.dir)?;
-            self.lock = Some(lock(disk, &self.dir)?);
-        }
-        let fill = |file| fill(Arc::new(RingFile(file)));
-        self.file = Some(replace(disk, &self.dir, JOURNAL, &label.encode(), fill)?);
-        Ok(())
-    }
-
-    /// Makes the data directory refer to this journal.
-    pub(crate) fn adopt(self, shared: &Shared, label: Label) -> Result<ExternalJournal> {
-        let disk = &*shared.disk;
-        let (Some(file), Some(lock)) = (self.file, self.lock) else {
-            return Err(Error::Refused(format!(
-                "{} cannot be listed",
-                self.dir.display()
-            )));
-        };
-        // The previous process may have stopped before it synced the file's name.
-        disk.sync_dir(&self.dir)
-            .map_err(Error::io(format!("syncing {}", self.dir.display())))?;
-        let location = Location {
-            journal_dir: self.dir.clone(),
-            data_dir: std::path::absolute(&shared.dir)
-                .map_err(Error::io("finding the data directory"))?,
-        };
-        if read_location(disk, &shared.dir)?.as_ref() != Some(&location) {
-            replace(disk, &shared.dir, LOCATION, &location.encode(), |_| Ok(()))?;
-        }
-        let position = match open_if_present(disk, &shared.dir.join(POSITION), OpenMode::Existing)?
-        {
-            Some(file) => file,
-            None => replace(
-                disk,
-                &shared.dir,
-                POSITION,
-                &[0; BLOCK as usize],
-                |_| Ok(()),
-            )?,
-        };
-        Ok(ExternalJournal {
-            dir: self.dir,
-            file,
-            position,
-            recorded: AtomicU64::new(label.position),
-            label: Mutex::new(label),
-            _lock: lock,
-        })
-    }
-}
-
 /// Where the journal was last used, unless that file is missing or damaged.
 pub(crate) fn read_location(disk: &dyn Disk, data_dir: &Path) -> Result<Option<Location>> {
     Ok(Location::decode(&read(disk, &data_dir.join(LOCATION))?))
 }
 
-/// A group commit that the journal must reach, unless that file is missing or damaged.
-pub(crate) fn read_position(disk: &dyn Disk, data_dir: &Path) -> Result<Option<u64>> {
-    Ok(format::decode_position(&read(
-        disk,
-        &data_dir.join(POSITION),
-    )?))
+/// The position file, unless it is missing or damaged.
+pub(crate) fn read_position(disk: &dyn Disk, data_dir: &Path) -> Result<Option<Position>> {
+    Ok(Position::decode(&read(disk, &data_dir.join(POSITION))?))
 }
 
 fn read(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>> {
@@ -316,16 +128,6 @@ fn read(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>> {
         }
         _ => Ok(bytes),
     }
-}
-
-fn lock(disk: &dyn Disk, dir: &Path) -> Result<DirLock> {
-    disk.lock(dir).map_err(|error| match error.kind() {
-        ErrorKind::WouldBlock => Error::Refused(format!(
-            "the journal directory {} is in use; each broker needs its own",
-            dir.display()
-        )),
-        _ => Error::io(format!("locking {}", dir.display()))(error),
-    })
 }
 
 pub(crate) fn open_if_present(

@@ -38,6 +38,9 @@ fn decode<'a>(magic: &[u8; 8], bytes: &'a [u8]) -> Option<Reader<'a>> {
     (crc == versioned_crc(VERSION, body)).then(|| Reader::new(body))
 }
 
+/// The token of a journal that has never been used.
+pub(crate) const UNUSED: u64 = 0;
+
 /// Ties a journal to a state of its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Label {
@@ -46,15 +49,27 @@ pub(crate) struct Label {
     pub(crate) generation: u64,
     /// A group commit that the data directory's position file has durably reached.
     pub(crate) position: u64,
+    /// A random number of the last start, which tells copies apart that have since diverged.
+    pub(crate) token: u64,
 }
 
 impl Label {
+    pub(crate) fn unused(directory: Uuid, generation: u64) -> Label {
+        Label {
+            directory,
+            generation,
+            position: 0,
+            token: UNUSED,
+        }
+    }
+
     /// Returns both copies.
     pub(crate) fn encode(self) -> Vec<u8> {
         let mut body = Vec::new();
         body.uuid(self.directory);
         body.u64(self.generation);
         body.u64(self.position);
+        body.u64(self.token);
         encode(LABEL, &body).repeat(LABEL_OFFSETS.len())
     }
 
@@ -64,6 +79,7 @@ impl Label {
             directory: body.uuid().ok()?,
             generation: body.u64().ok()?,
             position: body.u64().ok()?,
+            token: body.u64().ok()?,
         })
     }
 }
@@ -93,13 +109,32 @@ impl Location {
     }
 }
 
-/// Encodes the number of a group commit that the journal must reach.
-pub(crate) fn encode_position(seq: u64) -> Vec<u8> {
-    encode(POSITION, &seq.to_le_bytes())
+/// What a data directory expects of its journal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Position {
+    /// A group commit that the journal must reach.
+    pub(crate) seq: u64,
+    /// The label's token before and after the last start.
+    pub(crate) tokens: [u64; 2],
 }
 
-pub(crate) fn decode_position(bytes: &[u8]) -> Option<u64> {
-    decode(POSITION, bytes)?.u64().ok()
+impl Position {
+    pub(crate) fn encode(self) -> Vec<u8> {
+        encode(
+            POSITION,
+            [self.seq, self.tokens[0], self.tokens[1]]
+                .map(u64::to_le_bytes)
+                .as_flattened(),
+        )
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Position> {
+        let mut body = decode(POSITION, bytes)?;
+        Some(Position {
+            seq: body.u64().ok()?,
+            tokens: [body.u64().ok()?, body.u64().ok()?],
+        })
+    }
 }
 
 /// The part of a labelled file that holds the ring.

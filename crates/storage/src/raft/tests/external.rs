@@ -40,6 +40,15 @@ fn put(disk: &FaultDisk, path: &str, bytes: &[u8]) {
     file.sync().unwrap();
 }
 
+/// Copies every file to the same path below `/copy`.
+fn copy_all(disk: &FaultDisk) {
+    for (path, _) in disk.files() {
+        let copy = format!("/copy{}", path.display());
+        crate::store::create_all(disk, Path::new(&copy).parent().unwrap()).unwrap();
+        put(disk, &copy, &disk.raw(&path).unwrap());
+    }
+}
+
 fn assert_refused(disk: &FaultDisk, reason: &str) {
     let content = || -> Vec<_> {
         disk.files()
@@ -113,11 +122,7 @@ fn an_older_copy_of_the_data_directory_is_refused() {
 #[test]
 fn a_copy_of_the_data_directory_leaves_the_journal_to_its_original() {
     let (disk, _store) = started();
-    for (path, _) in disk.files() {
-        let copy = format!("/copy{}", path.display());
-        crate::store::create_all(&disk, Path::new(&copy).parent().unwrap()).unwrap();
-        put(&disk, &copy, &disk.raw(&path).unwrap());
-    }
+    copy_all(&disk);
     for journal_dir in [None, Some(FAST), Some("/empty"), Some("/copy/data")] {
         let error = start(&disk, "/copy/data", journal_dir).unwrap_err();
         assert!(error.to_string().contains("is a copy of /data"), "{error}");
@@ -148,6 +153,41 @@ fn the_journal_of_another_directory_is_never_overwritten() {
     );
     put(&disk, "/data/accept-read-errors", &[]);
     assert_refused(&disk, "belongs to another");
+}
+
+#[test]
+fn swapped_volumes_are_refused() {
+    let (disk, _store) = started();
+    for (dir, journal_dir) in [(FAST, Some(DIR)), (FAST, None), ("/new", Some(DIR))] {
+        let error = start(&disk, dir, journal_dir).unwrap_err();
+        assert!(error.to_string().contains("swapped"), "{error}");
+    }
+    assert_intact(&disk, None, 1);
+}
+
+#[test]
+fn a_copy_from_before_the_move_never_overwrites_the_journal() {
+    let (disk, _store) = started();
+    assert_intact(&disk, Some(DIR), 1);
+    copy_all(&disk);
+    append(&start(&disk, DIR, Some(FAST)).unwrap().store);
+    // Each attempt raises the copy's generation.
+    for _ in 0..3 {
+        let error = start(&disk, "/copy/data", Some(FAST)).unwrap_err();
+        assert!(error.to_string().contains("another copy"), "{error}");
+    }
+    assert_intact(&disk, None, 2);
+}
+
+#[test]
+fn the_journal_of_a_copy_with_equal_counters_is_refused() {
+    let (disk, _store) = started();
+    let copy = disk.fork(1);
+    for disk in [&disk, &copy] {
+        append(&start(disk, DIR, None).unwrap().store);
+    }
+    put(&disk, JOURNAL, &copy.raw(Path::new(JOURNAL)).unwrap());
+    assert_refused(&disk, "another copy");
 }
 
 #[test]

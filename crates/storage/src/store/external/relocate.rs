@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::{Candidate, ExternalJournal, LOCATION, Mismatch, POSITION, replace};
+use super::{Candidate, ExternalJournal, LOCATION, POSITION, replace};
 use crate::disk::{DiskFile, OpenMode};
 use crate::error::{Error, Result};
 use crate::format::journal::external::Label;
@@ -84,24 +84,10 @@ impl Store {
         } else {
             let mut target = Candidate::open(&*shared.disk, to, OpenMode::ReadOnly)?;
             let generation = self.inner.checkpoints.lock().generation;
-            let occupied = match target.label {
-                None => target.file.as_ref().map(|_| Mismatch::Unlabelled),
-                Some(label) if label.directory != directory => Some(Mismatch::Foreign),
-                Some(label) => (label.generation > generation).then_some(Mismatch::Newer),
-            };
-            if let Some(mismatch) = occupied {
-                return Err(refuse(format!(
-                    "the journal there {mismatch}. Check that the data directory {} is the right one. Then choose another directory, or delete that journal if its data directory is gone",
-                    shared.dir.display()
-                )));
-            }
-            let label = Label {
-                directory,
-                generation,
-                position: 0,
-            };
+            target.check_vacant(shared, Some(directory))?;
+            let label = Label::unused(directory, generation);
             target.create(&*shared.disk, label, fill)?;
-            let external = target.adopt(shared, label)?;
+            let external = target.adopt(shared, label, journal.synced_seq)?;
             external.record_synced(journal.synced_seq)?;
             external.sync_position()?;
             (external.ring_file(), Some(Arc::new(external)))
@@ -114,6 +100,9 @@ impl Store {
             },
         )?;
         journal.ring = Ring::new(file, len, head);
+        if let Some(external) = &external {
+            external.renew_token(shared, journal.ring.writer())?;
+        }
         *self.inner.external.lock() = external;
         Ok(())
     }

@@ -16,6 +16,7 @@ use crate::files::bad_sectors::overwrite;
 use crate::format::codec::{Put, Reader, versioned_crc};
 use crate::format::table::Table;
 use crate::options::JOURNAL_BYTES_MIN;
+use crate::store::external::{Candidate, check_data_dir};
 
 /// The checkpoint tables.
 pub(crate) const TABLES: [&str; 2] = ["table.0", "table.1"];
@@ -140,6 +141,16 @@ fn holds_data(shared: &Shared) -> bool {
 }
 
 fn create(shared: &Shared, report: &mut RecoveryReport) -> Result<Identity> {
+    check_data_dir(shared)?;
+    if let Some(dir) = shared
+        .options
+        .journal_dir
+        .as_ref()
+        .filter(|dir| **dir != shared.dir)
+    {
+        // The data volume may only be unmounted.
+        Candidate::open(&*shared.disk, dir, OpenMode::ReadOnly)?.check_vacant(shared, None)?;
+    }
     report.created = true;
     let io = |what: &str| Error::io(format!("initializing {}: {what}", shared.dir.display()));
     let journal_bytes = journal_bytes(shared);

@@ -13,7 +13,7 @@ use crate::format::journal::external::Label;
 use crate::format::journal::ring::{Ring, Scan, ScanOptions};
 use crate::format::table::Table;
 use crate::store::external::{
-    Candidate, ExternalJournal, LOCATION, Mismatch, open_if_present, read_position,
+    Candidate, ExternalJournal, LOCATION, Mismatch, check_data_dir, open_if_present, read_position,
 };
 
 pub(super) enum FoundJournal {
@@ -30,7 +30,9 @@ impl FoundJournal {
             None => open(LOCATION)?.is_some(),
         };
         match is_external {
-            true => Candidate::find(shared).map(FoundJournal::External),
+            true => check_data_dir(shared)
+                .and_then(|()| Candidate::find(shared))
+                .map(FoundJournal::External),
             false => open(JOURNAL).map(FoundJournal::Internal),
         }
     }
@@ -50,16 +52,13 @@ impl FoundJournal {
         tables: usize,
         report: &mut RecoveryReport,
     ) -> Result<(Ring, Scan, Option<ExternalJournal>)> {
-        let label = Label {
-            directory: table.directory,
-            generation: table.generation,
-            // An accepted loss may lower the position.
-            position: 0,
-        };
-        let position = read_position(&*shared.disk, &shared.dir)?;
+        // The label's position starts over, because an accepted loss may lower it.
+        let mut label = Label::unused(table.directory, table.generation);
+        let mut position = None;
         let (mut path, mut mismatch) = (shared.dir.join(JOURNAL), None);
         if let FoundJournal::External(candidate) = &mut self {
             candidate.check_owner(shared)?;
+            position = read_position(&*shared.disk, &shared.dir)?;
             (path, mismatch) = (
                 candidate.path(),
                 candidate.mismatch(table, tables, position),
@@ -83,19 +82,20 @@ impl FoundJournal {
                 .push("the journal's position file is missing or damaged; rewriting it".into());
         }
         let is_needed = !table.clean || report.table_lost;
-        if is_needed && !report.ends_lost && (mismatch.is_some() || position > Some(scan.seq)) {
+        let expected = position.map_or(scan.seq, |position| position.seq);
+        if is_needed && !report.ends_lost && (mismatch.is_some() || expected > scan.seq) {
             candidate.accept(shared, Mismatch::Outdated)?;
             report
                 .damage
                 .push(format!("the journal {}", Mismatch::Outdated));
             report.ends_lost = true;
         }
-        let external = candidate.adopt(shared, label)?;
-        // Repeated crashes must not leave the label further behind. An outdated label remains until
-        // a checkpoint has recorded the loss.
-        if mismatch.is_none() {
-            external.relabel(ring.writer(), |_| {})?;
+        if mismatch == Some(Mismatch::Outdated) {
+            // It stays outdated until a checkpoint has recorded the loss.
+            label.generation = 0;
         }
+        let external = candidate.adopt(shared, label, expected)?;
+        external.renew_token(shared, ring.writer())?;
         Ok((ring, scan, Some(external)))
     }
 }
