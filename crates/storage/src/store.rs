@@ -11,6 +11,7 @@ pub(crate) mod maintenance;
 pub(crate) mod recovery;
 mod resize;
 pub(crate) mod running;
+mod threads;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -19,7 +19,7 @@ use crate::free_memory::{self, RELEASE_INTERVAL};
 use crate::raft::scheduler::Probe;
 use crate::store::Store;
 use crate::store::group_commit::{GroupCommit, IN_FLIGHT_MAX};
-use crate::store::running::{OptionalTask, Sync};
+use crate::store::threads::{OptionalTask, Sync};
 
 /// How long the journal is idle before it writes a closing mark, which proves that the last group
 /// commit was synced.

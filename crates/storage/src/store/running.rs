@@ -7,7 +7,6 @@
 //! memory](crate::free_memory).
 
 use std::collections::VecDeque;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
@@ -15,16 +14,15 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::files::{Listener, read_ahead};
 use crate::free_memory::{self, RELEASE_INTERVAL};
 use crate::raft::seal::PendingSeal;
-use crate::raft::unsynced::WriteBack;
 use crate::store::Store;
-use crate::store::checkpoint::CheckpointSync;
 use crate::store::flusher::Flusher;
-use crate::store::group_commit::{DirectSync, IN_FLIGHT_MAX};
+use crate::store::group_commit::IN_FLIGHT_MAX;
 use crate::store::maintenance::run_segment_pool;
+use crate::store::threads::{OptionalTask, Sync, spawn};
 
 /// How often the position of an external journal is synced, if it has changed.
 const POSITION_SYNC_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,20 +38,6 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// file system's journal.
 const SYNC_GROUP: usize = 8;
 
-/// A task for the sync threads.
-pub(super) enum Sync {
-    Direct(DirectSync),
-    Checkpoint(CheckpointSync, Sender<Result<()>>),
-}
-
-/// Optional background work that no caller waits for.
-pub(super) enum OptionalTask {
-    /// Write-back ahead of a checkpoint.
-    WriteBack(WriteBack),
-    /// Zeroing ahead of the journal's head.
-    Prewrite,
-}
-
 /// The running threads.
 #[derive(Debug)]
 pub struct Running {
@@ -65,7 +49,7 @@ impl Store {
     /// Starts the storage threads.
     ///
     /// # Errors
-    /// [`Error::Refused`] if the store is already running; [`Error::Io`] if a thread cannot be
+    /// [`crate::Error::Refused`] if the store is already running; [`crate::Error::Io`] if a thread cannot be
     /// spawned.
     pub fn start(&self, listener: Arc<dyn Listener>) -> Result<Running> {
         self.shared().listen(listener)?;
@@ -122,27 +106,6 @@ impl Store {
             threads,
         })
     }
-}
-
-pub(super) fn spawn(
-    store: &Store,
-    name: String,
-    work: impl FnOnce() + Send + 'static,
-) -> Result<JoinHandle<()>> {
-    let (store, span) = (store.clone(), tracing::Span::current());
-    let contained = move || {
-        let _span = span.entered();
-        if catch_unwind(AssertUnwindSafe(work)).is_err() {
-            // Poison the store so that callers waiting for this thread fail instead of hanging.
-            let thread = std::thread::current();
-            let name = thread.name().unwrap_or_default();
-            store.shared().poison(format!("the thread {name} panicked"));
-        }
-    };
-    std::thread::Builder::new()
-        .name(name)
-        .spawn(contained)
-        .map_err(Error::io("starting a thread"))
 }
 
 fn run_pool(store: &Store, queue: &Mutex<Receiver<Sync>>) {
@@ -375,7 +338,7 @@ impl Store {
     /// Flushes pending writes and writes a clean checkpoint. The threads must not be running.
     ///
     /// # Errors
-    /// [`Error::Poisoned`], and sync errors.
+    /// [`crate::Error::Poisoned`], and sync errors.
     pub fn close(&self) -> Result<()> {
         self.shared().check_poison()?;
         loop {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::error::Result;
 use crate::store::Store;
 use crate::store::group_commit::{DirectSync, GroupCommit};
-use crate::store::running::spawn;
+use crate::store::threads::spawn;
 
 /// The wait for more frames lasts twice as long as the last group commit, but at most this long.
 const WAIT_MAX: Duration = Duration::from_millis(10);
