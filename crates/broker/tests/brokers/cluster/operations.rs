@@ -253,11 +253,7 @@ async fn a_decommissioned_broker_ends_empty_and_can_be_removed() {
     assert!(queried.is_err(), "its clients are sent away");
     drop(removed);
     removed_member.stop().await;
-    let rejected = removed_member.start().await.unwrap_err();
-    assert!(
-        matches!(rejected, timberline_broker::Error::Removed { broker } if broker == leaves),
-        "{rejected}"
-    );
+    assert_stays_removed(&mut removed_member, leaves).await;
     load.brokers.lock().clone_from(&cluster.addresses());
     load.await_acks(20).await;
     // The three remaining brokers are the metadata voters and tolerate one failure.
@@ -275,7 +271,7 @@ async fn a_decommissioned_broker_ends_empty_and_can_be_removed() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_broker_that_missed_its_removal_does_not_start() {
+async fn a_broker_that_missed_its_removal_does_not_return() {
     let mut cluster = Cluster::start(3).await;
     cluster.join(4).await;
     let request = DecommissionBrokerRequest {
@@ -295,11 +291,21 @@ async fn a_broker_that_missed_its_removal_does_not_start() {
         ..Default::default()
     };
     cluster.at(1).admin().remove_broker(request).await.unwrap();
-    let rejected = absent.start().await.unwrap_err();
-    assert!(
-        matches!(rejected, timberline_broker::Error::Removed { broker: 4 }),
-        "{rejected}"
-    );
+    assert_stays_removed(&mut absent, 4).await;
+}
+
+/// Startup waits only briefly for the peers. If they respond later, the broker stops then.
+async fn assert_stays_removed(member: &mut Member, id: i32) {
+    if let Err(rejected) = member.start().await {
+        assert!(
+            matches!(rejected, timberline_broker::Error::Removed { broker } if broker == id),
+            "{rejected}"
+        );
+        return;
+    }
+    let message = until("it gives up by itself", async || member.broker().given_up()).await;
+    assert!(message.contains("removed from the cluster"), "{message}");
+    member.stop().await;
 }
 
 /// The sum of a metric over its labels.
