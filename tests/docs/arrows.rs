@@ -7,20 +7,22 @@ use syn::visit::{self, Visit};
 
 /// Each crate and its allowed dependencies, in dependency order.
 const CRATES: &[(&str, &[&str])] = &[
+    ("runtime", &[]),
     ("record", &[]),
     ("proto", &[]),
-    ("storage", &["record"]),
+    ("storage", &["runtime", "record"]),
     ("consensus", &["record", "storage"]),
     ("replica", &["record", "storage", "consensus"]),
-    ("tier", &["record", "storage"]),
+    ("tier", &["runtime", "record", "storage"]),
     ("state", &["record", "proto"]),
     ("schema", &[]),
     ("registry", &["schema"]),
-    ("tls", &[]),
+    ("tls", &["runtime"]),
     ("login", &[]),
     (
         "node",
         &[
+            "runtime",
             "record",
             "proto",
             "storage",
@@ -39,13 +41,16 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "broker",
         &[
-            "record", "proto", "storage", "state", "node", "kafka", "tls", "login",
+            "runtime", "record", "proto", "storage", "state", "node", "kafka", "tls", "login",
         ],
     ),
-    ("client", &["record", "proto", "tls", "login"]),
+    ("client", &["runtime", "record", "proto", "tls", "login"]),
     ("worker", &["client"]),
     ("workload", &["client", "kafka", "record", "tls"]),
-    ("mirror", &["client", "kafka", "record", "login", "tls"]),
+    (
+        "mirror",
+        &["runtime", "client", "kafka", "record", "login", "tls"],
+    ),
     (
         "cli",
         &[

@@ -124,7 +124,7 @@ pub(crate) async fn reload_periodically(tls: Arc<BrokerTls>, node: Arc<Node>, ta
         warnings.set(WarningSubject::CertificateUsage, usage);
         tokio::time::sleep(CHECK_INTERVAL).await;
         let reader = Arc::clone(&tls);
-        let reload = tokio::task::spawn_blocking(move || reader.reload());
+        let reload = timberline_runtime::spawn_blocking(move || reader.reload());
         let Some(reloaded) = propagate_panic(reload.await) else {
             return;
         };
@@ -137,7 +137,7 @@ pub(crate) async fn reload_periodically(tls: Arc<BrokerTls>, node: Arc<Node>, ta
             )
         });
         let node = Arc::clone(&node);
-        let keys = tokio::task::spawn_blocking(move || node.reload_token_keys().err());
+        let keys = timberline_runtime::spawn_blocking(move || node.reload_token_keys().err());
         task.report(failure.or(propagate_panic(keys.await).flatten()));
     }
 }

@@ -66,7 +66,7 @@ fn durability_warning(kind: &str, dir: &Path) -> Option<String> {
 pub(crate) async fn watch_threads(lifecycle: Arc<Lifecycle>, task: Option<Task>) -> Infallible {
     const WARNING: &str = "retention and disk reads wait for a thread; check the process limit (TasksMax=, ulimit -u)";
     loop {
-        let job = tokio::task::spawn_blocking(|| ());
+        let job = timberline_runtime::spawn_blocking(|| ());
         tokio::time::sleep(THREAD_CHECK_INTERVAL).await;
         let text = (!job.is_finished()).then(|| WARNING.to_owned());
         match (&task, &text) {

@@ -12,6 +12,7 @@
 //! protocol-specific policy such as retries. The session authorizes, routes and executes requests.
 //! [`config`] and [`last_resort`] are re-exported for programs that run or inspect a broker.
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod broker;
 mod busy;

@@ -15,8 +15,8 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use hyper::rt::{Sleep, Timer};
+use timberline_runtime::net::TcpStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 
 /// Idle time after which a connection with open streams sends a PING.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(2);
@@ -134,7 +134,8 @@ pub(crate) struct CountingSocket {
 
 impl CountingSocket {
     pub(crate) fn new(socket: TcpStream) -> CountingSocket {
-        let ends = socket.local_addr().ok().zip(socket.peer_addr().ok());
+        let ends = timberline_runtime::net::os_socket(&socket)
+            .and_then(|socket| socket.local_addr().ok().zip(socket.peer_addr().ok()));
         let traffic = Arc::new(Traffic::new(ends));
         CountingSocket { socket, traffic }
     }
@@ -320,7 +321,8 @@ mod tests {
                 // IPv6 is not available on this host.
                 continue;
             };
-            let socket = TcpStream::connect(listener.local_addr().unwrap());
+            let address = listener.local_addr().unwrap().to_string();
+            let socket = timberline_tls::dial(&address);
             let mut local = CountingSocket::new(socket.await.unwrap());
             let (mut remote, _) = listener.accept().await.unwrap();
             let traffic = local.traffic();

@@ -9,13 +9,13 @@
 //!   synced, and it does not wait indefinitely for a request that hangs.
 //! - Nothing waits on an idle store, or on one whose threads are not running.
 
-use std::cell::RefCell;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{FairMutex, Mutex};
+use timberline_runtime::sync::{FairMutex, Mutex};
+use timberline_runtime::thread::{Local, sleep};
 
 use crate::disk::DiskFile;
 
@@ -41,7 +41,11 @@ const DEFERRED_INTERVALS: u32 = 5;
 type Task = (Arc<IoBudget>, Duration);
 
 thread_local! {
-    static CURRENT: RefCell<Option<Task>> = const { RefCell::new(None) };
+    static CURRENT: Local<Task> = const { Local::new() };
+}
+
+fn with_current<T>(access: impl FnOnce(&mut Option<Task>) -> T) -> T {
+    CURRENT.with(|local| local.with(access))
 }
 
 /// Makes background I/O yield to the syncs that acknowledgements wait for.
@@ -98,10 +102,10 @@ impl IoBudget {
         struct Scope(Option<Task>);
         impl Drop for Scope {
             fn drop(&mut self) {
-                CURRENT.set(self.0.take());
+                with_current(|task| *task = self.0.take());
             }
         }
-        let _scope = Scope(CURRENT.replace(Some((Arc::clone(self), pause))));
+        let _scope = Scope(with_current(|task| task.replace((Arc::clone(self), pause))));
         work()
     }
 
@@ -177,7 +181,7 @@ impl IoBudget {
         self.completed.fetch_add(1, Ordering::Relaxed);
         *pause += PAUSE_FACTOR * self.foreground.lock().delay;
         if *pause >= PAUSE_MIN {
-            std::thread::sleep(std::mem::take(&mut *pause).min(PAUSE_MAX));
+            sleep(std::mem::take(&mut *pause).min(PAUSE_MAX));
         }
         result
     }
@@ -185,9 +189,7 @@ impl IoBudget {
 
 /// The budget that this thread's I/O must keep to now.
 fn current() -> Option<Task> {
-    CURRENT
-        .with_borrow(Clone::clone)
-        .filter(|(budget, _)| !budget.is_idle())
+    with_current(|task| task.clone()).filter(|(budget, _)| !budget.is_idle())
 }
 
 /// Like [`DiskFile::read_at`] or [`DiskFile::read_device_at`]. `rest` is what the caller has
@@ -219,7 +221,7 @@ pub(crate) fn read(
             false => budget.enqueue(|| read(pos + done as u64, part)),
         }?;
         done += len;
-        std::thread::sleep(pause * len as u32 / REQUEST_BYTES as u32);
+        sleep(pause * len as u32 / REQUEST_BYTES as u32);
         if len < part.len() {
             break;
         }

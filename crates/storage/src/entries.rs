@@ -11,7 +11,7 @@ pub(crate) mod replay;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 use crate::error::{Error, Result};
 use crate::files::segment::{DamagedRange, Segment, WINDOW_BYTES_MAX};

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 use crate::budget::IoBudget;
 use crate::bugs::Bug;

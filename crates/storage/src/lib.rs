@@ -26,6 +26,7 @@
 //! **Architecture invariant:** disk work is represented as values ([`Work`], [`Checkpoint`]).
 //! Background threads run them in production; seeded tests run them in any order.
 #![deny(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod budget;
 pub mod bugs;

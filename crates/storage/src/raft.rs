@@ -46,7 +46,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use parking_lot::{Mutex, RwLock};
+use timberline_runtime::sync::{Mutex, RwLock};
 
 use crate::Ages;
 use crate::entries::EntryReader;

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::{Mutex, RwLock};
+use timberline_runtime::sync::{Mutex, RwLock};
 use uuid::Uuid;
 
 use crate::disk::{DirLock, Disk, OpenMode};

@@ -4,18 +4,27 @@
 //! wake-up, a message or a sync of their own. Code inside [`combine`] must not block on the work
 //! that it queues.
 
-use std::cell::RefCell;
 use std::pin::pin;
 use std::task::Waker;
 
+use timberline_runtime::thread::Local;
+
 thread_local! {
     /// The deferred wake-ups, or `None` outside [`combine`].
-    static DEFERRED: RefCell<Option<Vec<Waker>>> = const { RefCell::new(None) };
+    static DEFERRED: Local<Vec<Waker>> = const { Local::new() };
+}
+
+fn with_deferred<T>(access: impl FnOnce(&mut Option<Vec<Waker>>) -> T) -> T {
+    DEFERRED.with(|local| local.with(access))
+}
+
+fn replace_deferred(new: Option<Vec<Waker>>) -> Option<Vec<Waker>> {
+    with_deferred(|deferred| std::mem::replace(deferred, new))
 }
 
 /// Wakes at the end of the enclosing [`combine`], or immediately if there is none.
 pub fn wake(waker: Waker) {
-    let immediate = DEFERRED.with_borrow_mut(|deferred| {
+    let immediate = with_deferred(|deferred| {
         let Some(deferred) = deferred else {
             return Some(waker);
         };
@@ -34,12 +43,12 @@ pub fn combine<T>(work: impl FnOnce() -> T) -> T {
     }
     impl Drop for Scope {
         fn drop(&mut self) {
-            let deferred = DEFERRED.replace(self.outer.take());
+            let deferred = replace_deferred(self.outer.take());
             deferred.into_iter().flatten().for_each(Waker::wake);
         }
     }
     let _scope = Scope {
-        outer: DEFERRED.replace(Some(Vec::new())),
+        outer: replace_deferred(Some(Vec::new())),
     };
     work()
 }

@@ -18,8 +18,8 @@ use futures::future::Shared;
 use futures::stream::BoxStream;
 use futures::{FutureExt, TryStreamExt};
 use lru::LruCache;
-use parking_lot::Mutex;
 use timberline_record::crc32c;
+use timberline_runtime::sync::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use self::files::Files;

@@ -13,7 +13,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 use timberline_storage::{ObjectId, RaftLog, TierPointer};
 use uuid::Uuid;
 

@@ -18,7 +18,8 @@ pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T> {
     match Handle::try_current() {
-        Ok(runtime) => (runtime.spawn_blocking(work).await).map_err(|_| Error::stopping()),
+        Ok(runtime) => (timberline_runtime::spawn_blocking_on(&runtime, work).await)
+            .map_err(|_| Error::stopping()),
         Err(_) => Ok(work()),
     }
 }
@@ -42,7 +43,7 @@ pub(crate) fn wait<T: Send + 'static>(
     };
     let busy = |_| Error::Unavailable("too many lookups are waiting for the store".into());
     let _slot = WAITING_THREADS.try_acquire().map_err(busy)?;
-    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
+    let (sender, receiver) = timberline_runtime::sync::mpsc::channel();
     runtime.spawn(async move { sender.send(future.await).is_ok() });
     let result = receiver.recv_timeout(deadline.saturating_duration_since(Instant::now()));
     result.unwrap_or_else(|_| Err(Error::Unavailable("the store has not responded yet".into())))

@@ -15,7 +15,7 @@ use rustls::server::ParsedCertificate;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{CertificateError, RootCertStore, ServerConfig};
-use tokio::net::TcpStream;
+use timberline_runtime::net::TcpStream;
 use tokio_rustls::{Accept, TlsAcceptor};
 
 use crate::files::{self, Stamp};

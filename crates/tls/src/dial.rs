@@ -15,7 +15,8 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use tokio::net::{TcpSocket, TcpStream, lookup_host};
+use timberline_runtime::net::{self, TcpStream};
+use tokio::net::{TcpSocket, lookup_host};
 
 /// Delay before also trying the next address, or before using cached addresses during a slow
 /// lookup.
@@ -98,7 +99,7 @@ async fn connect_to_any(
             SocketAddr::V6(_) => TcpSocket::new_v6()?,
         };
         prepare(&socket)?;
-        socket.connect(address).await
+        net::connect(socket, address).await
     };
     let mut untried = addresses.into_iter();
     let mut attempts = FuturesUnordered::new();
@@ -161,7 +162,7 @@ fn interleave(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 

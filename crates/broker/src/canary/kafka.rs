@@ -9,9 +9,9 @@ use timberline_kafka::{Request, frame};
 use timberline_node::now_ms;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::{BatchBuilder, Codec, TimestampType};
+use timberline_runtime::net::TcpStream;
 use timberline_tls::{BrokerTls, Outgoing, dial};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use uuid::Uuid;
 
 /// A Produce and Fetch version that identifies topics by ID.

@@ -14,7 +14,7 @@ use timberline_proto::v1::producer_service_client::ProducerServiceClient;
 use timberline_proto::v1::{
     FetchOnceRequest, ProduceOnceRequest, ProduceRecord, TopicRef, topic_ref,
 };
-use tokio::net::TcpStream;
+use timberline_runtime::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
 use super::kafka::Connection;
@@ -32,7 +32,7 @@ const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(5);
 const READ_WAIT_MS: i64 = 500;
 
 /// The result of a probe's latest attempt, once there is one.
-pub(super) type Outcome = Arc<parking_lot::Mutex<Option<Result<(), String>>>>;
+pub(super) type Outcome = Arc<timberline_runtime::sync::Mutex<Option<Result<(), String>>>>;
 
 pub(super) struct Probe {
     pub(super) outcome: Outcome,
@@ -201,22 +201,19 @@ impl Probe {
         }
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| ApiError::new(Reason::Internal, error.to_string()))?;
-        let channel = match &self.tls {
-            None => endpoint.connect_lazy(),
-            Some(tls) => endpoint.connect_with_connector_lazy(Dialer {
-                address: address.clone().into(),
-                tls: Arc::clone(tls),
-            }),
-        };
+        let channel = endpoint.connect_with_connector_lazy(Dialer {
+            address: address.clone().into(),
+            tls: self.tls.clone(),
+        });
         self.channel = Some((address, channel.clone()));
         Ok(channel)
     }
 }
 
-/// Connects to one leader by TLS.
+/// Connects to one leader.
 struct Dialer {
     address: Arc<str>,
-    tls: Arc<BrokerTls>,
+    tls: Option<Arc<BrokerTls>>,
 }
 
 impl tower_service::Service<http::Uri> for Dialer {
@@ -229,10 +226,17 @@ impl tower_service::Service<http::Uri> for Dialer {
     }
 
     fn call(&mut self, _: http::Uri) -> Self::Future {
-        let (address, tls) = (Arc::clone(&self.address), self.tls.caller());
+        let (address, tls) = (
+            Arc::clone(&self.address),
+            self.tls.as_ref().map(|tls| tls.caller()),
+        );
         Box::pin(async move {
             let stream = dial(&address).await?;
-            Ok(TokioIo::new(tls.shake_hands(&address, stream).await?))
+            stream.set_nodelay(true)?;
+            Ok(TokioIo::new(match tls {
+                Some(tls) => tls.shake_hands(&address, stream).await?,
+                None => Outgoing::Plain(stream),
+            }))
         })
     }
 }

@@ -31,7 +31,10 @@ pub(super) struct TaskRow {
     failing_s: i64,
 }
 
-pub(super) fn report(cluster: &Overview, history: &parking_lot::Mutex<History>) -> Report {
+pub(super) fn report(
+    cluster: &Overview,
+    history: &timberline_runtime::sync::Mutex<History>,
+) -> Report {
     let (mut view, mut unknown) = (cluster.view(), Vec::new());
     for id in cluster
         .live_brokers()

@@ -47,8 +47,8 @@ use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
-use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_runtime::sync::Mutex;
 use tokio::sync::Semaphore;
 
 use timberline_node::{Caller, Lifecycle, Node, Overview, Resource, Session};

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
+use timberline_runtime::sync::Mutex;
 use uuid::Uuid;
 
 use super::Console;

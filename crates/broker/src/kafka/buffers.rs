@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 /// A buffer is freed after being unused for one to two times this duration.
 const UNUSED_MAX: Duration = Duration::from_secs(2);

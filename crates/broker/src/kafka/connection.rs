@@ -75,7 +75,7 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
         is_throttled: AtomicBool::new(false),
         close_after_response: AtomicBool::new(false),
         busy: BusyTime::default(),
-        producer_guard: parking_lot::Mutex::default(),
+        producer_guard: timberline_runtime::sync::Mutex::default(),
     });
     let (input, output) = tokio::io::split(connection.with_zero_copy());
     let (responses, pending) = mpsc::channel(PENDING_MAX);

@@ -66,7 +66,7 @@ struct Server {
     members: groups::consumer::Members,
     share_sessions: Arc<shares::sessions::Registry>,
     /// When an unsupported request was last logged.
-    unsupported_logged_at: parking_lot::Mutex<Option<Instant>>,
+    unsupported_logged_at: timberline_runtime::sync::Mutex<Option<Instant>>,
 }
 
 /// Serves the listeners until the broker drains.
@@ -87,7 +87,7 @@ pub(crate) fn serve(
         buffers: buffers::BufferPool::new(receive_max / 2),
         members: groups::consumer::Members::default(),
         share_sessions: Arc::default(),
-        unsupported_logged_at: parking_lot::Mutex::default(),
+        unsupported_logged_at: timberline_runtime::sync::Mutex::default(),
     });
     let (lifecycle, pool) = (node.lifecycle(), Arc::clone(&server.buffers));
     let mut tasks = vec![lifecycle.spawn("kafka-buffers", |task| pool.evict_periodically(task))];
@@ -150,7 +150,7 @@ struct Client {
     /// Request processing time used by this connection.
     busy: BusyTime,
     /// Set while the client produces to this broker.
-    producer_guard: parking_lot::Mutex<Option<StaleProducer>>,
+    producer_guard: timberline_runtime::sync::Mutex<Option<StaleProducer>>,
 }
 
 /// A broker's advertised endpoint.

@@ -131,7 +131,7 @@ impl Limits {
         work: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let permit = Arc::clone(&self.workers).acquire_owned().await;
-        let done = tokio::task::spawn_blocking(move || (work(), permit)).await;
+        let done = timberline_runtime::spawn_blocking(move || (work(), permit)).await;
         done.map_err(|error| match error.is_panic() {
             true => Reply::error(500, "the request has failed; see the broker's log"),
             false => Reply::error(50301, "the broker is stopping"),

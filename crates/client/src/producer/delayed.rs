@@ -33,7 +33,7 @@ impl Producer {
         // The broker rejects a delay of this size too.
         self.send_at(
             record,
-            SystemTime::now() + delay.min(Duration::from_secs(u32::MAX.into())),
+            timberline_runtime::wall_time() + delay.min(Duration::from_secs(u32::MAX.into())),
         )
         .await
     }

@@ -9,9 +9,9 @@ use bytes::{Bytes, BytesMut};
 use timberline_client::ClientTls;
 use timberline_kafka::messages::api_versions;
 use timberline_kafka::{Request, frame};
+use timberline_runtime::net::TcpStream;
 use timberline_tls::{Outgoing, dial};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::Error;

@@ -7,11 +7,11 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use serde::Serialize;
+use timberline_runtime::sync::Mutex;
+use timberline_runtime::sync::mpsc::{SyncSender, sync_channel};
 
 use super::audit_file::AuditFile;
 use crate::Error;

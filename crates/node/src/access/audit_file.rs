@@ -6,8 +6,9 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
+
+use timberline_runtime::sync::mpsc::{Receiver, RecvTimeoutError};
 
 use crate::base::tasks::Task;
 
@@ -77,7 +78,7 @@ impl AuditFile {
             } else if Arc::strong_count(queued) == 1 {
                 return;
             } else {
-                std::thread::sleep(RETRY_INTERVAL);
+                timberline_runtime::thread::sleep(RETRY_INTERVAL);
             }
             let (reopened, written) = self.reopen_and_write();
             if written.is_ok() {

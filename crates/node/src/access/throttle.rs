@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 use timberline_state::access::{Access, Entity, Flow, limit};
 
 /// Burst allowance after an idle period, in seconds of quota.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use parking_lot::Mutex;
 use timberline_login::{BadToken, Bearer, Expected, TokenKeys};
+use timberline_runtime::sync::Mutex;
 
 use crate::Error;
 use crate::base::clock;

@@ -234,7 +234,7 @@ pub(crate) async fn save(
         .map(|(partition, cut)| (Arc::clone(partition), cut.remote.clone()))
         .collect();
     let uploader = Arc::clone(tier);
-    let cuts = tokio::task::spawn_blocking(move || {
+    let cuts = timberline_runtime::spawn_blocking(move || {
         let (mut small, large): (Vec<_>, Vec<_>) =
             cuts.into_iter().partition(|(_, cut)| cut.is_uploaded());
         for (partition, cut) in &large {

@@ -28,8 +28,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
-use parking_lot::Mutex;
 use timberline_proto::{internal as pb, v1};
+use timberline_runtime::sync::Mutex;
 use timberline_state::metadata::plan::BACKUP_LEVEL;
 use timberline_state::metadata::table::Catalog;
 use timberline_storage::ReplicaId;

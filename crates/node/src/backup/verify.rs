@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use timberline_proto::error::ApiError;
 use timberline_proto::internal::{self as pb, metadata_command::Command};
+use timberline_runtime::sync::Mutex;
 use timberline_state::metadata::table::{Catalog, id_bytes, topic_id};
 use timberline_tier::Store as _;
 use timberline_tier::backup::{Archive, Inventory, Loss};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 /// Maximum characters kept of a client-supplied string.
 const TEXT_MAX: usize = 64;

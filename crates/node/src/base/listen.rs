@@ -10,14 +10,14 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::serve::IncomingStream;
-use parking_lot::Mutex;
 use prometheus::IntGauge;
 use socket2::{SockRef, TcpKeepalive};
+use timberline_runtime::net::{TcpListener, TcpStream, os_socket};
+use timberline_runtime::sync::Mutex;
 use timberline_storage::disk::FileRange;
 use timberline_storage::next_descriptor;
 use timberline_tls::{Accepts, Incoming, PeerCertificate};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Sleep;
 use tonic::transport::server::Connected;
@@ -106,7 +106,10 @@ impl Listener {
         let socket = TcpListener::bind(address).await.map_err(failed)?;
         let bound = socket.local_addr().map_err(failed)?;
         let is_every_address = bound.is_ipv6() && bound.ip().is_unspecified();
-        if is_every_address && SockRef::from(&socket).only_v6().unwrap_or(false) {
+        if is_every_address
+            && os_socket(&socket)
+                .is_some_and(|socket| SockRef::from(socket).only_v6().unwrap_or(false))
+        {
             tracing::warn!(
                 "{key} = {bound} accepts no IPv4 connections because this host has net.ipv6.bindv6only = 1; listen on 0.0.0.0 for IPv4"
             );
@@ -144,7 +147,7 @@ impl Listener {
     }
 
     /// Waits while the connection would use one of the reserved file descriptors.
-    async fn wait_for_descriptors(&self, stream: &TcpStream) {
+    async fn wait_for_descriptors(&self, stream: &impl AsRawFd) {
         let number = usize::try_from(stream.as_raw_fd()).unwrap_or(0);
         if number < self.descriptors_below {
             return;
@@ -238,10 +241,12 @@ impl Listener {
                 Ok((stream, peer)) => {
                     // Responses are small and latency-sensitive.
                     let _ = stream.set_nodelay(true);
-                    let _ = SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE);
-                    let descriptors = self.wait_for_descriptors(&stream);
-                    self.warn_while("too many files are open", descriptors)
-                        .await;
+                    if let Some(socket) = os_socket(&stream) {
+                        let _ = SockRef::from(socket).set_tcp_keepalive(&KEEPALIVE);
+                        let descriptors = self.wait_for_descriptors(socket);
+                        self.warn_while("too many files are open", descriptors)
+                            .await;
+                    }
                     let address = peer.ip().to_canonical();
                     let Some(of_address) = self.slot_of(address) else {
                         let why = "the address has reached its connection limit";
@@ -508,7 +513,8 @@ fn poll_zero_copy(
     context: &mut Context<'_>,
     slices: &[io::IoSlice<'_>],
 ) -> Poll<io::Result<usize>> {
-    let Some(range) = slices.first().and_then(|first| FileRange::of(first)) else {
+    let range = slices.first().and_then(|first| FileRange::of(first));
+    let Some((range, socket)) = range.zip(os_socket(socket)) else {
         let copied = slices
             .iter()
             .take_while(|slice| FileRange::of(slice).is_none());
@@ -520,7 +526,7 @@ fn poll_zero_copy(
     };
     loop {
         ready!(socket.poll_write_ready(context))?;
-        match socket.try_io(Interest::WRITABLE, || range.send(&*socket)) {
+        match socket.try_io(Interest::WRITABLE, || range.send(socket)) {
             Err(error)
                 if matches!(
                     error.kind(),

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::hash::Hash;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 /// Minimum interval between messages with the same key.
 const MIN_INTERVAL: Duration = Duration::from_secs(10);

@@ -46,21 +46,17 @@ impl Lifecycle {
         self: &Arc<Self>,
         name: String,
         run: impl FnOnce() + Send + 'static,
-    ) -> std::io::Result<std::thread::JoinHandle<()>> {
+    ) -> std::io::Result<timberline_runtime::thread::JoinHandle<()>> {
         let lifecycle = Arc::clone(self);
         // A process with several brokers tells their logs apart by span.
         let span = tracing::Span::current();
-        std::thread::Builder::new()
-            .name(name.clone())
-            .spawn(move || {
-                let _span = span.entered();
-                if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
-                    lifecycle.fail_internally(&format!(
-                        "the thread {name} panicked: {}",
-                        message(&*panic)
-                    ));
-                }
-            })
+        timberline_runtime::thread::spawn(&name.clone(), move || {
+            let _span = span.entered();
+            if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
+                lifecycle
+                    .fail_internally(&format!("the thread {name} panicked: {}", message(&*panic)));
+            }
+        })
     }
 
     /// Adds a task to the report that runs on a supervised thread.

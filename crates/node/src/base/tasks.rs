@@ -8,8 +8,8 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use timberline_proto::v1::{self, TaskState};
+use timberline_runtime::sync::Mutex;
 
 use super::warnings::differs_in_words;
 

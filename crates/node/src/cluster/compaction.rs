@@ -89,7 +89,7 @@ impl CompactionPasses {
                 .for_each(|candidate| candidate.decide(&replicas, &reports, &is_saving))
         };
         // The task fails only during shutdown.
-        let _ = tokio::task::spawn_blocking(decide).await;
+        let _ = timberline_runtime::spawn_blocking(decide).await;
     }
 }
 

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::{Mutex, RwLock};
 use timberline_consensus::{ConfigEntry, NodeId};
 use timberline_proto::internal as pb;
+use timberline_runtime::sync::{Mutex, RwLock};
 use timberline_storage::RaftLog;
 use tokio::sync::watch;
 use uuid::Uuid;

@@ -129,7 +129,7 @@ pub(super) async fn reassign_led(
         if !hosted.log.segments().quarantined().is_empty() {
             // The next pass tries again after an error, and no pass waits for the disk.
             let log = Arc::clone(&hosted.log);
-            tokio::task::spawn_blocking(move || log.skip_trimmed_damage());
+            timberline_runtime::spawn_blocking(move || log.skip_trimmed_damage());
         }
         let Some(mut view) = view(&replicas.shards, hosted.replica).await else {
             continue;

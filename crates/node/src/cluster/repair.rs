@@ -29,12 +29,12 @@ use futures::{FutureExt, StreamExt};
 use timberline_consensus::SnapshotMark;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
+use timberline_runtime::spawn_blocking;
 use timberline_state::metadata::table::id_bytes;
 use timberline_storage::{
     Error as StorageError, Gap, RaftLog, chain_seed, check_file, repair_gap, verify_repaired,
 };
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 use uuid::Uuid;
 
 use crate::base::api_errors;

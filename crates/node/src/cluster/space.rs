@@ -33,7 +33,9 @@ pub(crate) async fn run(replicas: Arc<LocalReplicas>, lifecycle: Arc<Lifecycle>,
     let measurements = async {
         loop {
             let store = replicas.store.clone();
-            propagate_panic(tokio::task::spawn_blocking(move || store.measure_space()).await);
+            propagate_panic(
+                timberline_runtime::spawn_blocking(move || store.measure_space()).await,
+            );
             let space = replicas.store.space();
             topology.set_disk_full(topology.me(), space.free_bytes < space.margin_bytes);
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -71,7 +73,7 @@ async fn surveys(replicas: &Arc<LocalReplicas>, lifecycle: &Lifecycle, task: &Ta
             let interval = SURVEY_INTERVAL + SURVEY_INTERVAL_PER_PARTITION * partitions;
             due = Instant::now() + interval.min(SURVEY_INTERVAL_MAX);
             let owned = Arc::clone(replicas);
-            let assessed = tokio::task::spawn_blocking(move || assess::assess(&owned));
+            let assessed = timberline_runtime::spawn_blocking(move || assess::assess(&owned));
             if let Some((mut summary, text, remaining)) = propagate_panic(assessed.await) {
                 if let Some(remaining) = remaining {
                     summary.progress = progress

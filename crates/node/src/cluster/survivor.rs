@@ -52,7 +52,7 @@ pub(crate) async fn respond(
         hosted.replica == log.spec().replica && leadership.is_local && leadership.committed_in_term
     });
     let response =
-        tokio::task::spawn_blocking(move || describe(&log, &wanted, disk_failure, leads));
+        timberline_runtime::spawn_blocking(move || describe(&log, &wanted, disk_failure, leads));
     response
         .await
         .map_err(|error| ApiError::new(Reason::Internal, error.to_string()))

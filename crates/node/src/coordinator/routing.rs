@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_runtime::sync::Mutex;
 use timberline_state::machine::StateMachine;
 use timberline_storage::Store;
 use tokio::sync::{mpsc, oneshot};

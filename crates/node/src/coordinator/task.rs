@@ -152,7 +152,7 @@ async fn load<S: Service>(
         let (read, state) = (Arc::clone(partition), S::begin_replay(shared, number));
         let now_ms = host.replicas.clock.now_ms();
         let replayed =
-            tokio::task::spawn_blocking(move || replay(&read, state, lost_until, now_ms));
+            timberline_runtime::spawn_blocking(move || replay(&read, state, lost_until, now_ms));
         let Unreadable {
             message,
             damaged_at,
@@ -211,7 +211,7 @@ async fn replace_damaged_segments<M: StateMachine>(driver: &mut Driver<M>) {
         return;
     }
     // A failure is retried at the next check.
-    if let Ok(Ok(())) = tokio::task::spawn_blocking(move || log.roll()).await {
+    if let Ok(Ok(())) = timberline_runtime::spawn_blocking(move || log.roll()).await {
         driver.runner.force_snapshot();
     }
 }

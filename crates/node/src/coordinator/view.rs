@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 use timberline_state::groups::parts::TopicId;
 use timberline_state::groups::topics::{Rack, TopicView, Topics};

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use timberline_proto::error::ApiError;
+use timberline_runtime::sync::Mutex;
 use timberline_state::delays::release::Jumps;
 use timberline_storage::ReplicaId;
 use timberline_tier::History;
@@ -67,7 +67,7 @@ impl Delayed {
         work: impl FnOnce(&History) -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
         let history = self.host.replicas.tier.lookups().history(&self.partition);
-        tokio::task::spawn_blocking(move || work(&history))
+        timberline_runtime::spawn_blocking(move || work(&history))
             .await
             .map_err(|_| task_ended())?
     }

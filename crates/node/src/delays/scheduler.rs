@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_record::ProducerStamp;
 use timberline_replica::WriteOptions;
+use timberline_runtime::sync::Mutex;
 use timberline_state::delays::overdue::{Now, Overdue};
 use timberline_state::delays::schedule::{Schedule, Step};
 use timberline_state::metadata::plan::delivery_target;

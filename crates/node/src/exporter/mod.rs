@@ -64,7 +64,7 @@ pub(crate) struct Exporter {
 struct Renderer {
     /// A lock held while any metrics response is rendered, even if its request was cancelled.
     render_lock: Arc<tokio::sync::Mutex<()>>,
-    slots: Arc<parking_lot::Mutex<[Slot; 4]>>,
+    slots: Arc<timberline_runtime::sync::Mutex<[Slot; 4]>>,
 }
 
 /// A metrics endpoint.
@@ -147,7 +147,7 @@ impl Renderer {
             slot.last = None;
         }
         let slots = Arc::clone(&self.slots);
-        let work = tokio::task::spawn_blocking(move || {
+        let work = timberline_runtime::spawn_blocking(move || {
             let text = Bytes::from(make());
             slots.lock()[at].last = Some(text.clone());
             drop(guard);

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 /// Maximum number of IDs that are remembered as consumer groups.
 const KNOWN_MAX: usize = 10_000;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 use timberline_state::groups::core::api::Message;
 

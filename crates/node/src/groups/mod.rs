@@ -17,8 +17,8 @@ mod task;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use timberline_proto::error::ApiError;
+use timberline_runtime::sync::Mutex;
 use timberline_state::groups::core::Groups;
 use timberline_state::groups::core::api::GroupResponse;
 use timberline_state::groups::limits::Settings;

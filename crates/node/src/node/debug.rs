@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::io;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 use crate::base::config::BrokerConfig;
 use crate::cluster::reassign::view;

@@ -136,8 +136,10 @@ impl Connection {
             })?;
             is_connected.store(true, Ordering::Relaxed);
             socket.set_nodelay(true).map_err(|error| failed(&error))?;
-            if purpose == ConnectionKind::Bulk {
-                let socket = SockRef::from(&socket);
+            if purpose == ConnectionKind::Bulk
+                && let Some(socket) = timberline_runtime::net::os_socket(&socket)
+            {
+                let socket = SockRef::from(socket);
                 // Ignore errors. Without these socket options, the only effect is that later
                 // messages wait longer.
                 let _ = socket.set_tcp_notsent_lowat(BULK_UNSENT_BYTES);

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_runtime::sync::Mutex;
 use uuid::Uuid;
 
 use super::Hello;

@@ -17,9 +17,9 @@ use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
 use futures::Stream;
-use parking_lot::{Mutex, MutexGuard};
 use timberline_consensus::Envelope;
 use timberline_proto::internal as pb;
+use timberline_runtime::sync::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::convert::{DiskState, ShardHeartbeats, to_wire};

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::{select_all, try_join_all};
-use parking_lot::Mutex;
 use rand::Rng;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, peer_answer::Answer};
 use timberline_proto::pieces::{self, Incoming};
+use timberline_runtime::sync::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::AbortHandle;
 use uuid::Uuid;

@@ -50,12 +50,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use parking_lot::{Mutex, RwLock};
 use timberline_consensus::Envelope;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_proto::internal::peer_call_service_client::PeerCallServiceClient;
 use timberline_replica::SendCapacity;
+use timberline_runtime::sync::{Mutex, RwLock};
 use timberline_tls::{BrokerTls, ClientTls};
 use tokio::runtime::Handle;
 use tokio::sync::watch;

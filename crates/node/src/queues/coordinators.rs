@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use parking_lot::Mutex;
 use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, queue_command::Kind};
 use timberline_proto::v1;
+use timberline_runtime::sync::Mutex;
 use timberline_state::groups::topic::config;
 use timberline_state::metadata::plan;
 use timberline_state::queues::coordinator::{Input, ShareGroups, unknown_queue};

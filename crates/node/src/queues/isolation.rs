@@ -12,8 +12,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::join_all;
-use parking_lot::{Mutex, MutexGuard};
 use timberline_proto::internal as pb;
+use timberline_runtime::sync::{Mutex, MutexGuard};
 use timberline_state::queues::delivery::{Attempt, FinalAttempts, WorkerId};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};

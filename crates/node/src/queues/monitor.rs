@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
-use parking_lot::Mutex;
 use timberline_proto::internal::{self as pb, queue_command::Kind};
 use timberline_proto::v1::{DescribeQueueResponse, QueuePartition};
+use timberline_runtime::sync::Mutex;
 use timberline_state::metadata::table::topic_id;
 use timberline_state::queues::PARTITIONS;
 use timberline_state::queues::redriven::Redriven;

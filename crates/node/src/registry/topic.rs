@@ -101,7 +101,7 @@ pub(crate) async fn read(
             replicas.tier.lookups().history(&partition),
             partition.log.records().cursor(next_offset),
         );
-        let read = tokio::task::spawn_blocking(move || {
+        let read = timberline_runtime::spawn_blocking(move || {
             (history.read(&mut cursor, READ_BYTES), cursor.offset())
         });
         let (read, offset) = read.await.map_err(|_| api_errors::task_ended())?;

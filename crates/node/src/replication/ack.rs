@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use futures::task::AtomicWaker;
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 use tokio::sync::oneshot;
 
 use crate::base::metrics::Metrics;

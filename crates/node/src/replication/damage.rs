@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use timberline_proto::internal as pb;
+use timberline_runtime::sync::Mutex;
 use timberline_storage::ReplicaId;
 use tokio::sync::Notify;
 use uuid::Uuid;

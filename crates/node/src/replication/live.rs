@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -167,12 +167,10 @@ impl MonitoredThread {
             Kind::Device => {
                 let (store, has_failed) = (replicas.store.clone(), Arc::clone(&self.has_failed));
                 // The blocking pool may be busy. If no thread starts, the ping is dropped.
-                let _ = std::thread::Builder::new()
-                    .name("disk-probe".to_owned())
-                    .spawn(move || {
-                        has_failed.store(!store.probe_device(), Ordering::Relaxed);
-                        let _ = reply.send(());
-                    });
+                let _ = timberline_runtime::thread::spawn("disk-probe", move || {
+                    has_failed.store(!store.probe_device(), Ordering::Relaxed);
+                    let _ = reply.send(());
+                });
             }
         }
         self.response = Some(response);

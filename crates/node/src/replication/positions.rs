@@ -199,7 +199,7 @@ pub(crate) async fn respond(
         ..pb::PositionsResult::default()
     };
     // Ages and times are read from segments.
-    let found = tokio::task::spawn_blocking(move || {
+    let found = timberline_runtime::spawn_blocking(move || {
         let query_item = |item: pb::PositionsItem| {
             let found = match unconfirmed.contains(&(item.topic_id.clone(), item.partition)) {
                 true => Err(api_errors::end_unknown()),

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::{internal as pb, v1};
+use timberline_runtime::sync::Mutex;
 use timberline_storage::{ReplicaId, TierPointer};
 use timberline_tier::{
     BlockCache, Bucket, BucketOptions, Credentials, Error, History, Identified, Location, Origin,

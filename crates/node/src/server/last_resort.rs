@@ -365,7 +365,7 @@ impl OpenDirectory {
                     "the directory was not synced in time; inspect it before trying again",
                 ));
             }
-            std::thread::sleep(Duration::from_millis(1));
+            timberline_runtime::thread::sleep(Duration::from_millis(1));
         }
         running.stop()?;
         tracing::warn!(

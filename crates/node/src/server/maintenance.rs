@@ -28,7 +28,7 @@ pub(super) async fn watch_directory(node: Arc<Node>, task: Task) {
             () = &mut draining => return,
         }
         let store = node.replicas.store.clone();
-        propagate_panic(tokio::task::spawn_blocking(move || store.check_directory()).await);
+        propagate_panic(timberline_runtime::spawn_blocking(move || store.check_directory()).await);
         match node.replicas.store.poisoned() {
             Some(why) => task.fails_in_consequence(why),
             None => task.works(),
@@ -78,7 +78,7 @@ async fn problem(node: &Node) -> Option<String> {
     }
     let store = node.replicas.store.clone();
     let check = move || store.retry_deletions().or_else(|| store.compaction_error());
-    propagate_panic(tokio::task::spawn_blocking(check).await).flatten()
+    propagate_panic(timberline_runtime::spawn_blocking(check).await).flatten()
 }
 
 /// Returns whether the disk is full and logs any change.
@@ -88,7 +88,7 @@ async fn check_disk(store: &Store, was_full: bool) -> bool {
         store.refill_spare();
         store.is_full()
     };
-    let is_full = tokio::task::spawn_blocking(check).await;
+    let is_full = timberline_runtime::spawn_blocking(check).await;
     let is_full = propagate_panic(is_full).unwrap_or(was_full);
     match (was_full, is_full) {
         (false, true) => tracing::error!("{DISK_IS_FULL}"),

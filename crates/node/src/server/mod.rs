@@ -17,10 +17,10 @@ mod tasks;
 mod warn;
 
 use std::sync::Arc;
-use std::thread::JoinHandle as Thread;
 use std::time::Instant;
 
 use futures::future::BoxFuture;
+use timberline_runtime::thread::JoinHandle as Thread;
 use timberline_state::metadata::table::KafkaAddresses;
 use timberline_storage::Running;
 use timberline_storage::disk::Disk;

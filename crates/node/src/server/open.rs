@@ -36,7 +36,7 @@ pub(super) async fn open_store(
     let opened = loop {
         let (disk, dir) = (Arc::clone(&disk), config.storage.data_dir.clone());
         let attempt = options.clone();
-        let opened = tokio::task::spawn_blocking(move || {
+        let opened = timberline_runtime::spawn_blocking(move || {
             let opened = Store::open(disk, &dir, attempt)?;
             opened.store.move_journal()?;
             opened.store.measure_space();

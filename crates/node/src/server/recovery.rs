@@ -2,11 +2,11 @@
 //! replicas.
 
 use std::sync::Arc;
-use std::thread::JoinHandle as Thread;
 use std::time::{Duration, Instant};
 
 use timberline_consensus::{ConfigEntry, Member, Timing};
 use timberline_proto::internal::{self as pb};
+use timberline_runtime::thread::JoinHandle as Thread;
 use timberline_state::metadata::plan::Bounds;
 use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, id_bytes};
 use timberline_storage::{RaftLog, Running, Store};
@@ -306,7 +306,7 @@ impl BaseComponents {
             possible_loss: None,
             injected_bug: None,
         };
-        let blocking = tokio::task::spawn_blocking(move || {
+        let blocking = timberline_runtime::spawn_blocking(move || {
             backend.recover(others)?;
             Ok::<_, Error>(backend)
         });

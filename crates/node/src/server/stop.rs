@@ -95,7 +95,7 @@ impl RunningNode {
         } = self;
         node.access.audit.flush().await;
         let shards = Arc::clone(&node.replicas.shards);
-        let stopped = tokio::task::spawn_blocking(move || {
+        let stopped = timberline_runtime::spawn_blocking(move || {
             // Allow no appends after the last checkpoint, but still acknowledge what it makes
             // durable.
             shards.close();

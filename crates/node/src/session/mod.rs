@@ -362,6 +362,6 @@ impl Session {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = timberline_runtime::spawn_blocking(work).await;
     done.map_err(|_| api_errors::task_ended())
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use parking_lot::RwLockReadGuard;
 use timberline_proto::error::ApiError;
 use timberline_proto::v1::{RedriveQueueResponse, RedriveSelectionRequest};
+use timberline_runtime::sync::RwLockReadGuard;
 use timberline_state::access::AclIndex;
 use timberline_state::metadata::leadership::Leadership;
 use timberline_state::metadata::table::{Broker, Table};

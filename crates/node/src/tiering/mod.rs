@@ -20,11 +20,12 @@ use std::time::{Duration, Instant};
 
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
+use timberline_runtime::spawn_blocking;
 use timberline_state::topic::name::is_internal;
 use timberline_storage::{ReplicaId, TierUpdate};
 use timberline_tier::{Error, Leader, Policy, Step};
 use tokio::sync::{Semaphore, oneshot};
-use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
+use tokio::task::{JoinHandle, JoinSet};
 
 use crate::backup::Backup;
 use crate::backup::horizon::{self, Basis};

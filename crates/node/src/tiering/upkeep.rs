@@ -44,7 +44,7 @@ pub(super) async fn run(
             tokio::time::sleep(delay).await;
             let (bucket, directory) = (Arc::clone(&store.bucket), Arc::clone(&replicas.directory));
             let retain = move || bucket.retain_topics(|topic| directory.by_id(topic).is_some());
-            propagate_panic(tokio::task::spawn_blocking(retain).await);
+            propagate_panic(timberline_runtime::spawn_blocking(retain).await);
             warn_of_other_clusters(controller, &store.bucket).await;
             let deletes =
                 controller.metadata.is_controller() && !store.is_contested.load(Ordering::Relaxed);
@@ -78,7 +78,7 @@ async fn share_disk(replicas: &LocalReplicas, store: &TierStore) {
                 .map(|free| cache.share_disk(free))
         };
         if store.cache.stats().misses > 0 {
-            propagate_panic(tokio::task::spawn_blocking(share).await);
+            propagate_panic(timberline_runtime::spawn_blocking(share).await);
         }
     }
 }

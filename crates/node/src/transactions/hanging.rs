@@ -109,7 +109,7 @@ impl Transactions {
         }
         let before_ms = self.host.replicas.clock.now_ms() - after.as_millis() as i64;
         let log = Arc::clone(&partition.log);
-        let old = tokio::task::spawn_blocking(move || {
+        let old = timberline_runtime::spawn_blocking(move || {
             let started_at =
                 |one: &ProducerView| log.records().append_time_of(one.open_since?).ok().flatten();
             let mut open = log.producers();

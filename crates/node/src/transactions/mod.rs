@@ -19,10 +19,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::SetFeatureLevelRequest;
 use timberline_proto::{detail, internal as pb};
+use timberline_runtime::sync::Mutex;
 use timberline_state::groups::topic::config;
 use timberline_state::metadata::plan::TRANSACTIONS_LEVEL;
 use timberline_state::transactions::api::{

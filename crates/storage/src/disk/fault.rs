@@ -23,7 +23,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
+use timberline_runtime::{FaultPoint, fault_point};
 
 use self::content::View;
 use self::state::DiskState;
@@ -305,6 +306,7 @@ impl Disk for FaultDisk {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
+        fault_point(FaultPoint::DiskSync)?;
         self.state.lock().sync_dir(path)
     }
 
@@ -415,6 +417,7 @@ impl DiskFile for FaultFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        fault_point(FaultPoint::DiskSync)?;
         self.handle
             .with(|state, ino| state.sync_file(ino, &self.path))
     }

@@ -4,7 +4,7 @@
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 /// How long the disk counts as full after a quota error. Producers retry more often than this.
 const FULL_FOR: Duration = Duration::from_secs(15);

@@ -14,10 +14,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use rustix::fs::{Advice, AtFlags, FallocateFlags, FlockOperation, OFlags, StatxFlags};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
+use timberline_runtime::sync::Mutex;
 
 use super::quota::Quota;
 use super::{DirEntry, DirLock, Disk, DiskFile, MapAdvice, MappedFile, OpenMode, map_range};

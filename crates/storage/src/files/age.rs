@@ -9,8 +9,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
-use parking_lot::Mutex;
 use timberline_record::Ages;
+use timberline_runtime::sync::Mutex;
 
 /// Minimum retention after an append, in ms, unless the configured retention is shorter.
 const MIN_RETENTION_MS: u64 = 3_600_000;

@@ -84,7 +84,7 @@ impl Shared {
                 return Err(error);
             }
             if !self.handles.close_unused(CLOSE_BATCH_SIZE) && !self.close_unsynced(None) {
-                std::thread::sleep(RETRY_INTERVAL);
+                timberline_runtime::thread::sleep(RETRY_INTERVAL);
             }
         }
     }

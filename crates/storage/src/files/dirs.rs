@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 use crate::error::{Error, Result};
 use crate::files::Shared;

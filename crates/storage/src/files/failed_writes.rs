@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 use crate::error::Error;
 use crate::ids::ReplicaId;

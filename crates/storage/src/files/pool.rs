@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
+use timberline_runtime::sync::{Condvar, Mutex};
 use uuid::Uuid;
 
 use crate::bugs::Bug;

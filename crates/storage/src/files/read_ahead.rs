@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use parking_lot::{Condvar, Mutex};
+use timberline_runtime::sync::{Condvar, Mutex};
 
 use crate::free_memory::{self, RELEASE_INTERVAL};
 

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 pub(crate) use self::damage::DamagedRange;
 use crate::disk::{DiskFile, MappedFile, OpenMode};

@@ -7,7 +7,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 use crate::disk::{Disk, OpenMode};
 use crate::error::Error;

@@ -8,7 +8,7 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
+use timberline_runtime::sync::{Condvar, Mutex};
 
 use crate::disk::DiskFile;
 use crate::format::file_header::FIRST_FRAME;

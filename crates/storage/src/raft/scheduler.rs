@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
-use parking_lot::{Condvar, Mutex};
+use timberline_runtime::sync::{Condvar, Mutex};
 
 use crate::Ages;
 use crate::files::Background;

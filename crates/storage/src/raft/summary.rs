@@ -6,7 +6,7 @@
 
 use std::ops::{Deref, DerefMut};
 
-use parking_lot::{Mutex, MutexGuard};
+use timberline_runtime::sync::{Mutex, MutexGuard};
 
 use super::LogState;
 use crate::format::membership::Membership;

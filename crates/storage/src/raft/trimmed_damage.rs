@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 use super::RaftLog;
 use crate::error::Result;

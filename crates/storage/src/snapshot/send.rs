@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 use crate::bugs::Bug;
 use crate::error::{Error, Result};

@@ -252,21 +252,10 @@ impl Store {
             let mut syncs = part.iter();
             syncs.try_for_each(|sync| self.run_checkpoint_sync(sync))
         };
-        let mut parts = syncs.chunks(syncs.len().div_ceil(threads).max(1));
-        let Some(first) = parts.next() else {
-            return Ok(());
-        };
-        std::thread::scope(|scope| {
-            let others: Vec<_> = parts.map(|part| scope.spawn(move || each(part))).collect();
-            let mut result = each(first);
-            for other in others {
-                let other = other
-                    .join()
-                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-                result = result.and(other);
-            }
-            result
-        })
+        let parts = syncs.chunks(syncs.len().div_ceil(threads).max(1));
+        timberline_runtime::thread::map_parallel(parts, each)
+            .into_iter()
+            .collect()
     }
 
     /// Writes the checkpoint table, frees journal space and deletes obsolete segments. All syncs

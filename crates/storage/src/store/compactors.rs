@@ -8,7 +8,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use parking_lot::MutexGuard;
+use timberline_runtime::sync::MutexGuard;
 
 use crate::compaction::Pass;
 use crate::error::{Error, Result};
@@ -92,7 +92,7 @@ impl Compactors {
             let (within_rate_at, mut paused_at) = (self.schedule.lock().within_rate_at, started);
             let mut pause = || {
                 if let Some(time) = pause_duration(Instant::now(), paused_at, within_rate_at) {
-                    std::thread::sleep(time);
+                    timberline_runtime::thread::sleep(time);
                     paused_at = Instant::now();
                 }
             };

@@ -16,7 +16,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 pub(crate) use self::candidate::{Candidate, Mismatch, check_data_dir};
 use crate::disk::{DirLock, Disk, DiskFile, OpenMode};

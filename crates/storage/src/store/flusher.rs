@@ -8,10 +8,10 @@ mod grouped;
 mod policy;
 
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
+use timberline_runtime::sync::mpsc::Sender;
+use timberline_runtime::sync::{Condvar, Mutex};
 
 use self::grouped::GroupedSyncs;
 use self::policy::{Policy, Sample};
@@ -155,7 +155,9 @@ impl Flusher {
             tracing::debug!(groups_syncs, "changed how small appends are synced");
             schedule.grouped = groups_syncs.then(GroupedSyncs::default);
         }
-        std::thread::sleep(schedule.next_at.saturating_duration_since(Instant::now()));
+        timberline_runtime::thread::sleep(
+            schedule.next_at.saturating_duration_since(Instant::now()),
+        );
         if let Some(grouped) = &schedule.grouped {
             grouped.await_frames(store);
         }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::MutexGuard;
+use timberline_runtime::sync::MutexGuard;
 
 use crate::bugs::Bug;
 use crate::error::Result;

@@ -34,7 +34,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use parking_lot::{Mutex, RwLock};
+use timberline_runtime::sync::{Mutex, RwLock};
 
 use crate::bugs::Bug;
 use crate::disk::{DirLock, DiskFile, OpenMode};

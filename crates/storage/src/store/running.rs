@@ -8,11 +8,11 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
+use timberline_runtime::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use timberline_runtime::thread::JoinHandle;
 
 use crate::error::Result;
 use crate::files::{Listener, read_ahead};
@@ -287,7 +287,7 @@ fn run_checkpoint(store: &Store, pool: &Sender<Sync>, indexer: &Sender<PendingSe
         if !syncs.is_empty() {
             let resume_at = Instant::now() + started.elapsed().min(PAUSE_MAX);
             maintain_segments(store, indexer, resume_at);
-            std::thread::sleep(resume_at.saturating_duration_since(Instant::now()));
+            timberline_runtime::thread::sleep(resume_at.saturating_duration_since(Instant::now()));
         }
     }
     // Acknowledgements wait for direct syncs, which must not queue behind thousands of these.
@@ -298,7 +298,7 @@ fn run_checkpoint(store: &Store, pool: &Sender<Sync>, indexer: &Sender<PendingSe
             let _ = pool.send(Sync::Checkpoint(sync, done.clone()));
         }
         drop(done);
-        results.into_iter().collect::<Result<()>>()?;
+        results.iter().collect::<Result<()>>()?;
     }
     store.finish_checkpoint(checkpoint)
 }

@@ -1,8 +1,9 @@
 //! Starts a store's threads, and defines the tasks that they pass to each other.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::mpsc::Sender;
-use std::thread::JoinHandle;
+
+use timberline_runtime::sync::mpsc::Sender;
+use timberline_runtime::thread::JoinHandle;
 
 use crate::error::{Error, Result};
 use crate::raft::unsynced::WriteBack;
@@ -30,17 +31,14 @@ pub(super) fn spawn(
     work: impl FnOnce() + Send + 'static,
 ) -> Result<JoinHandle<()>> {
     let (store, span) = (store.clone(), tracing::Span::current());
+    let thread_name = name.clone();
     let contained = move || {
         let _span = span.entered();
         if catch_unwind(AssertUnwindSafe(work)).is_err() {
             // Poison the store so that callers waiting for this thread fail instead of hanging.
-            let thread = std::thread::current();
-            let name = thread.name().unwrap_or_default();
             store.shared().poison(format!("the thread {name} panicked"));
         }
     };
-    std::thread::Builder::new()
-        .name(name)
-        .spawn(contained)
+    timberline_runtime::thread::spawn(&thread_name, contained)
         .map_err(Error::io("starting a thread"))
 }

@@ -9,7 +9,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Weak};
 
-use parking_lot::RwLock;
+use timberline_runtime::sync::RwLock;
 
 /// Smaller slices are cheaper to copy, many in one system call.
 const BYTES_MIN: usize = 64 << 10;

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 use timberline_storage::{ObjectId, TierPointer};
 use tokio::sync::OnceCell;
 

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use parking_lot::Mutex;
 use timberline_record::crc32c;
+use timberline_runtime::sync::Mutex;
 use timberline_storage::{Export, OffsetBounds, RaftLog, TierPointer};
 
 use super::archive::Archive;

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use lru::LruCache;
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 use super::Block;
 
@@ -90,8 +90,11 @@ impl Files {
         let old: Vec<_> = old.map(|entry| entry.path()).collect();
         if !old.is_empty() {
             // Startup does not wait for this. If it fails, the next startup tries again.
-            let _ = std::thread::Builder::new()
-                .spawn(|| old.into_iter().map(std::fs::remove_dir_all).count());
+            let _ = timberline_runtime::thread::spawn("cache-cleanup", || {
+                for dir in old {
+                    let _ = std::fs::remove_dir_all(dir);
+                }
+            });
         }
         Files {
             dir: parent.join(uuid::Uuid::new_v4().simple().to_string()),

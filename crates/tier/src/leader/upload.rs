@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use parking_lot::Mutex;
 use timberline_record::{Batch, crc32c};
+use timberline_runtime::sync::Mutex;
 use timberline_storage::{EntryKind, Export, FRAME_HEADER_LEN, FrameHeader, ObjectId};
 
 use super::Leader;

@@ -21,6 +21,7 @@ use object_store::{
     ObjectMeta, ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
     UploadPart,
 };
+use timberline_runtime::{FaultPoint, fault_point, thread};
 use tokio::sync::{Semaphore, oneshot};
 
 /// Maximum number of threads, and so of concurrent system calls.
@@ -129,9 +130,9 @@ impl Directory {
         let slot = Arc::clone(&self.threads).acquire_owned().await;
         let (root, path) = (Arc::clone(&self.root), self.root.join(location.as_ref()));
         let (sender, receiver) = oneshot::channel();
-        let thread = std::thread::Builder::new().name("store".to_owned());
-        let spawned = thread.spawn(move || {
-            let _ = sender.send(work(&root, path));
+        let spawned = thread::spawn("store", move || {
+            let result = fault_point(FaultPoint::StoreRequest).and_then(|()| work(&root, path));
+            let _ = sender.send(fault_point(FaultPoint::StoreResponse).and(result));
             drop(slot);
         });
         spawned.map_err(failed)?;
@@ -185,6 +186,9 @@ impl Directory {
                     None => {}
                 }
             }
+            // The order of a directory's entries differs between hosts.
+            common_prefixes.sort_unstable();
+            objects.sort_unstable_by(|one, other| one.location.cmp(&other.location));
             Ok(ListResult {
                 common_prefixes,
                 objects,

@@ -134,9 +134,13 @@ impl Location {
         let Some((Kind::Directory, path, _)) = parse(&self.url) else {
             return Ok(());
         };
-        let (dir, (sender, receiver)) =
-            (std::path::PathBuf::from(path), std::sync::mpsc::channel());
-        let _ = std::thread::Builder::new().spawn(move || sender.send(dir.is_dir()));
+        let (dir, (sender, receiver)) = (
+            std::path::PathBuf::from(path),
+            timberline_runtime::sync::mpsc::channel(),
+        );
+        let _ = timberline_runtime::thread::spawn("store", move || {
+            let _ = sender.send(dir.is_dir());
+        });
         match receiver.recv_timeout(DIRECTORY_TIMEOUT) {
             Ok(false) => Err(invalid("tier.url", format!("{path} is not a directory"))),
             _ => Ok(()),

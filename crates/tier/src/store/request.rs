@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use object_store::path::Path;
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::error::{Error, Result};

@@ -11,7 +11,7 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt, future};
 use object_store::path::Path;
 use object_store::{GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt};
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 use tokio::time::Instant;
 
 use super::request::{Failure, Operation, Request, ServiceStats};

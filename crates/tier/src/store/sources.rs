@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
-use parking_lot::RwLock;
+use timberline_runtime::sync::RwLock;
 
 use crate::error::{Error, Result};
 use crate::store::open::Location;

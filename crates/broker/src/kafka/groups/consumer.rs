@@ -6,7 +6,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use timberline_kafka::Code;
 use timberline_kafka::messages::consumer_group_heartbeat as heartbeat;
 use timberline_node::{Member, MemberEvent, Operation, Resource};
@@ -16,6 +15,7 @@ use timberline_proto::v1::{
     Hello, JoinAssignment, JoinHeartbeat, JoinHello, JoinLeave, Subscription, TopicPartitions,
     join_request, join_response,
 };
+use timberline_runtime::sync::Mutex;
 
 use super::{code, timing};
 use crate::kafka::Client;

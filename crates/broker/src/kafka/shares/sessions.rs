@@ -4,10 +4,10 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use timberline_kafka::Code;
 use timberline_node::{Operation, QueueWorker, Resource, Session};
 use timberline_proto::error::{ApiError, Reason};
+use timberline_runtime::sync::Mutex;
 use timberline_state::groups::limits::is_id;
 use tokio::sync::OwnedMutexGuard;
 

@@ -6,10 +6,9 @@ use timberline_broker::config::Maybe;
 use timberline_kafka::messages::create_topics;
 use timberline_proto::v1::admin_service_client::AdminServiceClient;
 use timberline_proto::v1::*;
+use timberline_test_cluster::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-
-use crate::cluster::support::*;
 
 #[tokio::test]
 async fn seeds_bootstrap_one_cluster_and_all_are_registered() {

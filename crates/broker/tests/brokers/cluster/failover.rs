@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::*;
+use timberline_test_cluster::*;
 
-use crate::cluster::support::*;
 use crate::e2e::support::ProduceOutcome;
 
 #[tokio::test]

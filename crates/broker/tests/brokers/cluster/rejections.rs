@@ -3,8 +3,7 @@
 use timberline_broker::Error;
 use timberline_proto::error::Reason;
 use timberline_proto::{internal as pb, v1};
-
-use crate::cluster::support::*;
+use timberline_test_cluster::*;
 
 /// The error message of a rejected start.
 fn rejection(result: Result<(), Error>) -> String {

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use timberline_broker::{Broker, Error};
 use timberline_proto::v1::*;
+use timberline_test_cluster::free_peer;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::cluster::support::free_peer;
 use crate::e2e::support::*;
 
 #[tokio::test]

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use timberline_proto::v1::*;
 use timberline_storage::disk::FaultDisk;
+use timberline_test_cluster::stall::{Gate, StallDisk};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::e2e::stall::{Gate, StallDisk};
 use crate::e2e::support::*;
 
 /// Timeout for detecting a stall; well above the stall threshold.

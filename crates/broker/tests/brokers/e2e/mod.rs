@@ -1,6 +1,5 @@
 //! A real broker on loopback ports, driven with plain tonic clients.
 
-pub(crate) mod stall;
 pub(crate) mod support;
 
 mod admin;

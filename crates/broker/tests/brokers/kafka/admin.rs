@@ -5,10 +5,10 @@ use timberline_kafka::messages::{
     create_topics, describe_configs, describe_quorum, incremental_alter_configs, init_producer_id,
     list_transactions, offset_delete,
 };
+use timberline_test_cluster::until;
 
 use super::client::Client;
 use super::groups::commit;
-use crate::cluster::support::until;
 use crate::e2e::support::TestBroker;
 
 async fn start() -> (TestBroker, Client) {

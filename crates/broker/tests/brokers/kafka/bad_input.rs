@@ -6,11 +6,11 @@ use timberline_broker::config::{BrokerConfig, ByteSize, Span};
 use timberline_kafka::Code;
 use timberline_kafka::messages::{fetch, heartbeat};
 use timberline_record::{BatchBuilder, BatchOptions, Codec, Limits};
+use timberline_test_cluster::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::client::{Client, from_offsets, read, to_partition};
-use crate::cluster::support::until;
 use crate::e2e::support::{TEST_TIMEOUT, TestBroker, batch};
 
 /// Sends these bytes and reads until the broker closes the connection.

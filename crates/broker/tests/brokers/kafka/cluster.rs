@@ -9,10 +9,10 @@ use timberline_kafka::messages::{
     heartbeat, init_producer_id, metadata, offset_fetch,
 };
 use timberline_proto::v1::{MovePartitionRequest, OperationState};
+use timberline_test_cluster::*;
 
 use super::client::{Client, from_offsets, read, to_partition};
 use super::groups::{commit, join_as_only_member};
-use crate::cluster::support::*;
 
 async fn at(cluster: &Cluster, id: i32) -> Client {
     Client::connect(cluster.at(id).broker().kafka_addr().unwrap()).await

@@ -6,10 +6,10 @@ use std::path::Path;
 use timberline_kafka::Code;
 use timberline_kafka::messages::list_transactions;
 use timberline_proto::v1::ClusterInfoRequest;
+use timberline_test_cluster::until;
 
 use super::client::Client;
 use super::transactions::{ID, start, succeeds};
-use crate::cluster::support::until;
 
 /// Changes one byte of the `nth` record that names [`ID`].
 fn damage(data_dir: &Path, nth: usize) {

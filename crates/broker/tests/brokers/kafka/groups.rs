@@ -10,9 +10,9 @@ use timberline_proto::v1::{
     DeleteOffsetsRequest, DescribeGroupRequest, ExplainGroupRequest, FetchOffsetsTopic, GroupState,
     ListGroupsRequest,
 };
+use timberline_test_cluster::until;
 
 use super::client::Client;
-use crate::cluster::support::until;
 use crate::e2e::support::{TestBroker, batch, by_name};
 
 /// A JoinGroup request that subscribes to one topic.

@@ -5,7 +5,6 @@ mod access;
 mod admin;
 mod audit;
 mod bad_input;
-pub(crate) mod client;
 mod cluster;
 mod coordinator_logs;
 mod fetch;
@@ -15,4 +14,4 @@ mod records;
 mod shares;
 mod transactions;
 
-pub(crate) use client::Client;
+pub(crate) use timberline_test_cluster::kafka::{self as client, Client};

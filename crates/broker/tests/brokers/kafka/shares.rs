@@ -6,10 +6,10 @@ use timberline_kafka::messages::share_acknowledge::{
     AcknowledgePartition, AcknowledgeTopic, AcknowledgementBatch,
 };
 use timberline_kafka::messages::{share_fetch, share_group_heartbeat};
+use timberline_test_cluster::until;
 use uuid::Uuid;
 
 use super::client::Client;
-use crate::cluster::support::until;
 use crate::e2e::support::{TEST_TIMEOUT, TestBroker, batch};
 
 const ACCEPT: i8 = 1;

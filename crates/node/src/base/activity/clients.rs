@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 use timberline_state::access::{AclOperation, AclResource};
 use xxhash_rust::xxh3::xxh3_64;
 

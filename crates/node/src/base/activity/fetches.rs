@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use timberline_proto::internal::FetchActivity;
+use timberline_runtime::sync::Mutex;
 
 use super::{ClientKey, Rate};
 

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_runtime::sync::Mutex;
 use timberline_state::groups::core::api::Measured;
 use timberline_state::groups::core::events::{Change, MembershipEvent, TOPICS_MAX};
 use timberline_state::groups::parts::Tp;

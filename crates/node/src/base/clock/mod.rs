@@ -12,9 +12,9 @@ pub mod comparison;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Instant, UNIX_EPOCH};
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 use timberline_storage::{Ages, RaftLog, Store};
 
 use self::agreed::{Change, JUMP_MS, NEAR_MS};
@@ -22,7 +22,7 @@ use self::comparison::{Comparison, SKEW_WARNING_MS};
 
 /// Milliseconds since the Unix epoch by this host's clock, or 0 if the clock is set earlier.
 pub fn now_ms() -> i64 {
-    SystemTime::now()
+    timberline_runtime::wall_time()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| {
             i64::try_from(since.as_millis()).unwrap_or(i64::MAX)

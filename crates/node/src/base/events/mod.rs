@@ -13,7 +13,7 @@ mod metadata;
 
 use std::collections::VecDeque;
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 use tokio::sync::watch;
 use uuid::Uuid;
 

@@ -78,7 +78,7 @@ async fn reclaim(peers: &Peers, leader: i32, logs: Vec<(Arc<RaftLog>, u64)>) {
             }
         }
     };
-    propagate_panic(tokio::task::spawn_blocking(delete).await);
+    propagate_panic(timberline_runtime::spawn_blocking(delete).await);
 }
 
 /// Answers for the partitions that this broker leads.

@@ -5,10 +5,10 @@ use std::sync::atomic::AtomicI32;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
 use timberline_consensus::{Append, Body, Envelope, Frame};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
+use timberline_runtime::sync::{Condvar, Mutex};
 use timberline_storage::{EntryKind, FrameHeader};
 use tokio::runtime::Runtime;
 use uuid::Uuid;
@@ -207,7 +207,9 @@ impl PeerHandler for Recorder {
             // The thread's other tasks move to another worker.
             tokio::task::block_in_place(|| {
                 let mut stalled = self.stalled.lock();
-                self.released.wait_while(&mut stalled, |stalled| *stalled);
+                while *stalled {
+                    self.released.wait(&mut stalled);
+                }
             });
         }
         let mut events = self.events.lock();

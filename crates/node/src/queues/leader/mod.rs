@@ -23,9 +23,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
+use timberline_runtime::sync::Mutex;
 use timberline_state::queues::delivery::NotReopened;
 use uuid::Uuid;
 

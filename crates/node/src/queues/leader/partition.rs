@@ -8,10 +8,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_record::IndexedBatch;
+use timberline_runtime::sync::Mutex;
 use timberline_state::machine::Now;
 use timberline_state::queues::delivery::{
     Acquired, Attempt, Delivery, Fetch, FinalAttempts, Found, Holdings, Log, Parting, WorkerId,

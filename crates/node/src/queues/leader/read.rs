@@ -38,7 +38,7 @@ pub(super) async fn with_log<T: Send + 'static>(
         latest: None,
         hides_aborted: false,
     };
-    let done = tokio::task::spawn_blocking(move || work(&mut reader)).await;
+    let done = timberline_runtime::spawn_blocking(move || work(&mut reader)).await;
     done.map_err(|_| task_ended())?
 }
 

@@ -121,7 +121,7 @@ impl Registry {
             ));
         }
         let mut view = Arc::clone(&self.view).write_owned().await;
-        let applied = tokio::task::spawn_blocking(move || view.apply(read)).await;
+        let applied = timberline_runtime::spawn_blocking(move || view.apply(read)).await;
         applied
             .map_err(|_| api_errors::task_ended())?
             .map_err(|error| api_errors::from_record(&error))

@@ -15,9 +15,9 @@ mod view;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use parking_lot::Mutex;
 use timberline_proto::error::ApiError;
 use timberline_registry::{Access, Error, Right, Summary};
+use timberline_runtime::sync::Mutex;
 use timberline_state::access::AclOperation;
 use timberline_state::topic::schemas::RegistryRole;
 use tokio::sync::{RwLock, Semaphore};
@@ -116,7 +116,7 @@ impl Registry {
         let permit = Arc::clone(workers).acquire_owned().await;
         let view = Arc::clone(&self.view).read_owned().await;
         view.check_complete(self.topic_id())?;
-        let done = tokio::task::spawn_blocking(move || {
+        let done = timberline_runtime::spawn_blocking(move || {
             let _permit = permit;
             work(&view)
         });

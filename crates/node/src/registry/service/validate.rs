@@ -77,7 +77,7 @@ impl Registry {
             // A batch that was valid when it was stored is acknowledged again.
             let (log, header) = (Arc::clone(&partition.log), *header);
             if let Ok(SequenceCheck::Duplicate { .. }) =
-                tokio::task::spawn_blocking(move || log.check_producer(&header)).await
+                timberline_runtime::spawn_blocking(move || log.check_producer(&header)).await
             {
                 result = Ok(());
             }

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use timberline_proto::error::ApiError;
+use timberline_runtime::sync::Mutex;
 
 /// How long the local metadata counts as current after a check with the controller. Longer than a
 /// controller failover.

@@ -23,11 +23,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use parking_lot::{Mutex, RwLock};
 use timberline_consensus::Envelope;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::{detail, internal as pb};
 use timberline_replica::SendCapacity;
+use timberline_runtime::sync::{Mutex, RwLock};
 use timberline_state::metadata::leadership::Leadership;
 use timberline_state::metadata::table::{self, Boot, Broker, id_bytes};
 use tokio::sync::watch;

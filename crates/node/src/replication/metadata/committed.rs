@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
-use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
+use timberline_runtime::sync::{Condvar, Mutex, MutexGuard, RwLock};
 use timberline_storage::free_memory::{self, RELEASE_INTERVAL};
 use timberline_storage::{ReplicaId, Store};
 use tokio::sync::{oneshot, watch};

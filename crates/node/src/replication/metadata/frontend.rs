@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use prost::Message;
 use timberline_consensus::{ConfigEntry, Member};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
+use timberline_runtime::sync::Mutex;
 use timberline_storage::{RaftLog, ReplicaId, Store};
 use tokio::sync::{Notify, Semaphore, oneshot};
 use uuid::Uuid;
@@ -119,7 +119,7 @@ impl Frontend {
     }
 
     /// The committed cluster metadata. Hold the guard only briefly.
-    pub(crate) fn table(&self) -> parking_lot::RwLockReadGuard<'_, Table> {
+    pub(crate) fn table(&self) -> timberline_runtime::sync::RwLockReadGuard<'_, Table> {
         self.committed.table.read()
     }
 
@@ -180,7 +180,7 @@ impl Frontend {
             return;
         }
         let (committed, store) = (Arc::clone(&self.committed), store.clone());
-        let _ = tokio::task::spawn_blocking(move || committed.delete_obsolete(&store)).await;
+        let _ = timberline_runtime::spawn_blocking(move || committed.delete_obsolete(&store)).await;
     }
 
     /// Replicas on disk but not in the metadata. Empty without a controller, because the metadata

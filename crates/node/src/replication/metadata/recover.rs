@@ -34,7 +34,7 @@ pub(crate) fn take_over(store: &Store, recovery: &Recovery) -> Result<Arc<RaftLo
     loop {
         match store.rename_replica(old, new) {
             Err(StorageError::InUse { .. }) if Instant::now() < deadline => {
-                std::thread::sleep(RETRY_INTERVAL);
+                timberline_runtime::thread::sleep(RETRY_INTERVAL);
             }
             renamed => return renamed,
         }

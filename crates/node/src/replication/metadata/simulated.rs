@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use timberline_consensus::Timing;
+use timberline_runtime::sync::Mutex;
 use timberline_state::metadata::table::Table;
 use timberline_state::topic::config::Defaults;
 use timberline_storage::{LogConfig, RaftLog, ReplicaId, ReplicaSpec, Store};

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 use timberline_storage::ReplicaId;
 use uuid::Uuid;
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use arc_swap::ArcSwap;
-use parking_lot::RwLock;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{TopicRef, topic_ref};
+use timberline_runtime::sync::RwLock;
 use uuid::Uuid;
 
 use super::Partition;

@@ -15,8 +15,8 @@ mod wait;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_runtime::sync::Mutex;
 use timberline_storage::{RaftLog, ReplicaId};
 use uuid::Uuid;
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 use tokio::sync::Semaphore;
 
 /// Registrations of dropped readers are purged when the list reaches this length, and again each

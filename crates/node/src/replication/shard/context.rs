@@ -239,7 +239,7 @@ impl Host for ShardContext {
             return;
         }
         let inbox = Arc::clone(&self.inbox);
-        self.runtime.spawn_blocking(move || {
+        timberline_runtime::spawn_blocking_on(&self.runtime, move || {
             if let Err(error) = cold.run() {
                 tracing::warn!(%replica, %error, "reading entries for a follower");
             }

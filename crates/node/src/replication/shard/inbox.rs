@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
-use parking_lot::{Condvar, Mutex};
 use timberline_proto::error::{ApiError, Reason};
+use timberline_runtime::sync::{Condvar, Mutex};
 use timberline_storage::{ReplicaId, wakeups};
 use tokio::sync::Notify;
 
@@ -258,7 +258,7 @@ impl Inbox {
         self.state.lock().len()
     }
 
-    fn notify(&self, mut state: parking_lot::MutexGuard<'_, Queue>) {
+    fn notify(&self, mut state: timberline_runtime::sync::MutexGuard<'_, Queue>) {
         if std::mem::take(&mut state.sleeping) {
             drop(state);
             self.filled.notify_one();

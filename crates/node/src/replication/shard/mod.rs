@@ -15,12 +15,12 @@ mod rejection;
 mod run;
 
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
 use timberline_consensus::{Change, Envelope, NodeId, Timing, View, shard_for_replica};
 use timberline_proto::error::ApiError;
 pub(crate) use timberline_replica::{LogGroup, TICK};
 use timberline_replica::{Settings, WriteOptions};
+use timberline_runtime::thread::JoinHandle;
 use timberline_storage::{Install, Listener, Marker, ReplicaId, SyncKind};
 use tokio::sync::oneshot;
 
@@ -170,13 +170,13 @@ pub(crate) enum Work {
     /// Respond to a liveness ping.
     Ping(oneshot::Sender<()>),
     /// Signal when all earlier work is done.
-    Barrier(std::sync::mpsc::Sender<()>),
+    Barrier(timberline_runtime::sync::mpsc::Sender<()>),
 }
 
 /// All shards of a broker.
 pub(crate) struct Shards {
     inboxes: Vec<Arc<Inbox>>,
-    threads: parking_lot::Mutex<Vec<JoinHandle<()>>>,
+    threads: timberline_runtime::sync::Mutex<Vec<JoinHandle<()>>>,
     metrics: Arc<Metrics>,
     pub(crate) throttle: Arc<Throttle>,
 }
@@ -224,7 +224,7 @@ impl Shards {
         Ok(Arc::new(Shards {
             inboxes,
             throttle,
-            threads: parking_lot::Mutex::new(threads),
+            threads: timberline_runtime::sync::Mutex::new(threads),
             metrics: Arc::clone(metrics),
         }))
     }
@@ -359,7 +359,7 @@ impl Shards {
     /// Stops accepting work and blocks until all appends are done. Responses are still sent as
     /// entries become durable, until [`Shards::stop`].
     pub(crate) fn close(&self) {
-        let (done, all_done) = std::sync::mpsc::channel();
+        let (done, all_done) = timberline_runtime::sync::mpsc::channel();
         for inbox in &self.inboxes {
             inbox.close(Work::Barrier(done.clone()));
         }

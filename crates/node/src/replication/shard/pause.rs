@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
+use timberline_runtime::sync::{Condvar, Mutex};
 use timberline_storage::OffsetBounds;
 use timberline_tier::backup;
 use tokio::sync::oneshot;

@@ -52,7 +52,7 @@ impl Tracing {
 
     #[inline]
     pub(crate) fn arrived(&self) -> Arrived {
-        Arrived(self.0.as_ref().map(|_| SystemTime::now()))
+        Arrived(self.0.as_ref().map(|_| timberline_runtime::wall_time()))
     }
 
     #[inline]
@@ -124,7 +124,7 @@ impl BatchTrace {
     #[inline]
     pub(crate) fn taken(&mut self) {
         if let Some(noted) = &mut self.0 {
-            noted.taken = Some(SystemTime::now());
+            noted.taken = Some(timberline_runtime::wall_time());
         }
     }
 
@@ -132,7 +132,7 @@ impl BatchTrace {
     #[inline]
     pub(crate) fn appended(&mut self) {
         if let Some(noted) = &mut self.0 {
-            noted.appended = Some(SystemTime::now());
+            noted.appended = Some(timberline_runtime::wall_time());
         }
     }
 
@@ -147,7 +147,7 @@ impl BatchTrace {
 
 impl Noted {
     fn export(mut self, outcome: &Outcome) {
-        let now = SystemTime::now();
+        let now = timberline_runtime::wall_time();
         let mut attributes = std::mem::take(&mut self.attributes);
         let status = match outcome {
             Ok(acked) => {

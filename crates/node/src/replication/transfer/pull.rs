@@ -47,10 +47,11 @@ impl Staged {
         work: impl FnOnce(&mut Install) -> Result<(), StorageError> + Send + 'static,
     ) -> Result<&Install, ApiError> {
         let mut install = self.install.take().ok_or_else(api_errors::task_ended)?;
-        let changed = tokio::task::spawn_blocking(move || match install.log().is_removed() {
-            true => Err(StorageError::Refused("the replica was removed".into())),
-            false => work(&mut install).map(|()| install),
-        });
+        let changed =
+            timberline_runtime::spawn_blocking(move || match install.log().is_removed() {
+                true => Err(StorageError::Refused("the replica was removed".into())),
+                false => work(&mut install).map(|()| install),
+            });
         let changed = changed.await.map_err(|_| api_errors::task_ended())?;
         Ok(self
             .install
@@ -139,7 +140,7 @@ impl Pull {
                 .is_some_and(|install| self.may_wait(install));
             if !may_wait || is_refused || is_late && !has_progressed {
                 // The log accepts another snapshot only once the staged files are deleted.
-                let _ = tokio::task::spawn_blocking(move || drop(staged)).await;
+                let _ = timberline_runtime::spawn_blocking(move || drop(staged)).await;
                 return Err(error);
             }
             if has_progressed {
@@ -273,7 +274,7 @@ impl Pull {
         };
         for _ in 0..ROOM_CHECKS {
             let log = Arc::clone(&self.log);
-            let fits = tokio::task::spawn_blocking(move || {
+            let fits = timberline_runtime::spawn_blocking(move || {
                 let fits = log.has_room_for_snapshot(wanted);
                 if !fits || log.segments().log_start() < obsolete.log_start {
                     log.delete_obsolete(&obsolete);

@@ -9,10 +9,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use timberline_consensus::{ConfigEntry, NodeId};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
+use timberline_runtime::sync::Mutex;
 use timberline_storage::{RaftLog, ReplicaId, SegmentManifest, Snapshot};
 
 use super::manifest::encode_manifest;
@@ -173,7 +173,7 @@ impl OutgoingSnapshots {
             self.throttle.wait(length, is_optional).await;
         }
         let _reading = reading.lock().await;
-        let read = tokio::task::spawn_blocking(move || {
+        let read = timberline_runtime::spawn_blocking(move || {
             snapshot.set_delivered(request.delivered as usize);
             let read = || snapshot.read(segment as usize, request.position, length as usize);
             if is_urgent {
@@ -210,7 +210,7 @@ impl OutgoingSnapshots {
             }
         }
         let source = Arc::clone(&log);
-        let taken = tokio::task::spawn_blocking(move || Snapshot::take(&source, index));
+        let taken = timberline_runtime::spawn_blocking(move || Snapshot::take(&source, index));
         let taken = taken.await.map_err(|_| api_errors::task_ended())?;
         let snapshot = taken
             .map_err(|error| api_errors::from_storage(&error))?

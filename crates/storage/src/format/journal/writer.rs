@@ -9,7 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::{Mutex, RwLock};
+use timberline_runtime::sync::{Mutex, RwLock};
 
 use crate::disk::DiskFile;
 use crate::error::{Error, Result};

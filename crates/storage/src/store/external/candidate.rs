@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use timberline_runtime::sync::Mutex;
 
 use super::{ExternalJournal, LOCATION, POSITION, open_if_present, read_location, replace};
 use crate::disk::{DirLock, Disk, DiskFile, OpenMode};

@@ -1,7 +1,8 @@
 //! Runs the grouped syncs of a group commit so that they share the disk's round trips (ADR 0068).
 
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
+
+use timberline_runtime::sync::mpsc::{Receiver, Sender, channel};
 
 use crate::error::Result;
 use crate::store::Store;
@@ -22,7 +23,7 @@ type Task = (DirectSync, Sender<Result<()>>);
 /// Exists while group commits use grouped syncs. Its threads end when it is dropped.
 #[derive(Debug, Default)]
 pub(super) struct GroupedSyncs {
-    threads: Vec<(Sender<Task>, std::thread::JoinHandle<()>)>,
+    threads: Vec<(Sender<Task>, timberline_runtime::thread::JoinHandle<()>)>,
     /// The bytes that were waiting for an acknowledgement when the last group commit ended.
     expected_bytes: u64,
     wait_until: Option<Instant>,
@@ -41,7 +42,7 @@ impl GroupedSyncs {
                 return;
             }
             before = held;
-            std::thread::sleep(WAIT_STEP);
+            timberline_runtime::thread::sleep(WAIT_STEP);
         }
     }
 
@@ -60,7 +61,7 @@ impl GroupedSyncs {
         }
         let results = self.start_syncs(store, syncs);
         let took = store.write_to_journal(commit);
-        let synced = results.into_iter().collect::<Result<Vec<()>>>()?;
+        let synced = results.iter().collect::<Result<Vec<()>>>()?;
         if synced.len() < syncs.len() {
             // A thread could not be started, or has panicked.
             syncs
@@ -86,7 +87,7 @@ impl GroupedSyncs {
             store,
             format!("grouped-sync-{}", self.threads.len()),
             move || {
-                for (sync, done) in queue {
+                for (sync, done) in queue.iter() {
                     let _ = done.send(own.run_grouped_sync(&sync));
                 }
             },

@@ -298,7 +298,7 @@ impl Backend {
     pub(super) fn retire_replica(&self, topic: Uuid, number: i32, replica: ReplicaId) {
         // Wait until the replica can send no more messages. A stopping shard drops the callback,
         // which also ends the wait.
-        let (done, released) = std::sync::mpsc::channel();
+        let (done, released) = timberline_runtime::sync::mpsc::channel();
         let then = Box::new(move || {
             let _ = done.send(());
         });

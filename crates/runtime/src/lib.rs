@@ -1,0 +1,34 @@
+//! Threads, locks, sockets and the wall clock of brokers and clients (ADR 0070).
+//!
+//! Without the feature `simulation`, these are the types of the standard library, `parking_lot` and
+//! tokio. With it, they are wrappers that behave in the same way until a simulation starts.
+#![forbid(unsafe_code)]
+
+mod real;
+#[cfg(feature = "simulation")]
+pub mod simulation;
+
+#[cfg(not(feature = "simulation"))]
+use real as selected;
+pub use selected::{fault_point, net, spawn_blocking_on, sync, thread, wall_time};
+#[cfg(feature = "simulation")]
+use simulation as selected;
+
+/// A place in blocking code at which a simulation can add a delay or an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum FaultPoint {
+    /// Before a sync of the simulated disk.
+    DiskSync,
+    /// Before a request to a directory that serves as the object store.
+    StoreRequest,
+    /// After such a request has taken effect.
+    StoreResponse,
+}
+
+/// Like [`tokio::task::spawn_blocking`].
+pub fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> tokio::task::JoinHandle<T> {
+    spawn_blocking_on(&tokio::runtime::Handle::current(), work)
+}

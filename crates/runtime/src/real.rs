@@ -1,0 +1,118 @@
+//! The operating system's implementation.
+#![cfg_attr(
+    feature = "simulation",
+    allow(unreachable_pub, unused, reason = "the wrappers use only a part")
+)]
+
+use std::io;
+use std::time::SystemTime;
+
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+
+/// The time by this host's clock.
+#[inline]
+pub fn wall_time() -> SystemTime {
+    SystemTime::now()
+}
+
+/// Like [`Handle::spawn_blocking`].
+pub fn spawn_blocking_on<T: Send + 'static>(
+    runtime: &Handle,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
+    runtime.spawn_blocking(work)
+}
+
+/// Does nothing outside a simulation.
+///
+/// # Errors
+/// The injected error.
+#[inline]
+pub fn fault_point(_: crate::FaultPoint) -> io::Result<()> {
+    Ok(())
+}
+
+/// Locks and channels that block a thread.
+pub mod sync {
+    pub use std::sync::mpsc;
+
+    pub use parking_lot::{
+        Condvar, FairMutex, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard,
+    };
+}
+
+/// Threads.
+pub mod thread {
+    use std::cell::RefCell;
+    pub use std::thread::{JoinHandle, sleep};
+
+    /// Starts a thread.
+    ///
+    /// # Errors
+    /// The thread cannot be created.
+    pub fn spawn(
+        name: &str,
+        work: impl FnOnce() + Send + 'static,
+    ) -> std::io::Result<JoinHandle<()>> {
+        std::thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(work)
+    }
+
+    /// Processes the first item on this thread, and each other item on a thread of its own.
+    pub fn map_parallel<I: Send, T: Send>(
+        mut items: impl Iterator<Item = I>,
+        work: impl Fn(I) -> T + Sync,
+    ) -> Vec<T> {
+        let (first, work) = (items.next(), &work);
+        std::thread::scope(|scope| {
+            let others = Vec::from_iter(items.map(|item| scope.spawn(move || work(item))));
+            let others = others.into_iter().map(|other| {
+                other
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            });
+            first.map(work).into_iter().chain(others).collect()
+        })
+    }
+
+    /// The content of a `thread_local!` that must be separate for simulated threads too.
+    #[derive(Debug, Default)]
+    pub struct Local<T>(RefCell<Option<T>>);
+
+    impl<T> Local<T> {
+        /// Has no value on any thread.
+        pub const fn new() -> Local<T> {
+            Local(RefCell::new(None))
+        }
+
+        /// Accesses this thread's value. `access` must not block.
+        pub fn with<R>(&self, access: impl FnOnce(&mut Option<T>) -> R) -> R {
+            access(&mut self.0.borrow_mut())
+        }
+    }
+}
+
+/// TCP sockets.
+pub mod net {
+    use std::net::SocketAddr;
+
+    pub use tokio::net::{TcpListener, TcpStream};
+
+    /// Connects a configured socket.
+    ///
+    /// # Errors
+    /// The address is unreachable, or refuses the connection.
+    pub async fn connect(
+        socket: tokio::net::TcpSocket,
+        address: SocketAddr,
+    ) -> std::io::Result<TcpStream> {
+        socket.connect(address).await
+    }
+
+    /// The operating system's socket, which a simulated stream or listener lacks.
+    pub fn os_socket<S>(socket: &S) -> Option<&S> {
+        Some(socket)
+    }
+}

@@ -1,0 +1,89 @@
+//! The implementation for turmoil, which runs each host on its own tokio runtime and all of them on one thread.
+//!
+//! Every wrapper falls back to the real implementation on other threads, so that one build serves all tests.
+
+mod coroutines;
+pub mod net;
+pub mod sync;
+pub mod thread;
+
+use std::cell::Cell;
+use std::io;
+use std::time::{Duration, SystemTime};
+
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+
+use crate::{FaultPoint, real};
+
+/// The decisions that a simulation makes for the host that is running.
+pub trait Environment {
+    /// The time by the host's clock.
+    fn wall_time(&self) -> SystemTime;
+
+    /// May sleep with [`thread::sleep`].
+    ///
+    /// # Errors
+    /// The error to inject.
+    fn fault_point(&self, point: FaultPoint) -> io::Result<()>;
+}
+
+thread_local! {
+    static ENVIRONMENT: Cell<Option<&'static dyn Environment>> = const { Cell::new(None) };
+}
+
+/// From now on, simulates the threads and sockets that this thread creates.
+pub fn start(environment: &'static dyn Environment) {
+    ENVIRONMENT.set(Some(environment));
+}
+
+fn is_active() -> bool {
+    ENVIRONMENT.get().is_some()
+}
+
+/// The time by this host's clock.
+pub fn wall_time() -> SystemTime {
+    ENVIRONMENT
+        .get()
+        .map_or_else(real::wall_time, Environment::wall_time)
+}
+
+/// Lets the simulation add a delay or an error.
+///
+/// # Errors
+/// The injected error.
+pub fn fault_point(point: FaultPoint) -> io::Result<()> {
+    ENVIRONMENT
+        .get()
+        .map_or(Ok(()), |environment| environment.fault_point(point))
+}
+
+/// Like [`Handle::spawn_blocking`]. Some simulated jobs start late, as on a busy host.
+pub fn spawn_blocking_on<T: Send + 'static>(
+    runtime: &Handle,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
+    // One instance of the task's code serves all jobs with the same result type, which shortens the build.
+    spawn_boxed(runtime, Box::new(work))
+}
+
+fn spawn_boxed<T: Send + 'static>(
+    runtime: &Handle,
+    work: Box<dyn FnOnce() -> T + Send>,
+) -> JoinHandle<T> {
+    if !is_active() {
+        return real::spawn_blocking_on(runtime, work);
+    }
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    coroutines::spawn(
+        runtime,
+        "blocking",
+        Box::new(move || {
+            if rand::random_ratio(1, 8) {
+                thread::sleep(Duration::from_millis(rand::random_range(1..=5)));
+            }
+            let _ = sender.send(work());
+        }),
+    );
+    runtime.spawn(async { receiver.await.expect("a blocking job panicked") })
+}

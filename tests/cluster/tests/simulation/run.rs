@@ -1,0 +1,189 @@
+//! One simulated run in a process of its own, and its log.
+
+use std::fmt;
+use std::path::Path;
+use std::process::{Command, ExitStatus};
+use std::time::Duration;
+
+use futures::future::LocalBoxFuture;
+use libtest_mimic::Failed;
+use mad_turmoil_rand::SeedableRng;
+use mad_turmoil_rand::rngs::StdRng;
+use tempfile::TempDir;
+use timberline_test_cluster::simulation;
+use tracing_subscriber::filter::{Targets, filter_fn};
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::prelude::*;
+
+/// The number of log lines that a failure shows.
+const REPORTED_LINES: usize = 40;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Half an hour. This program has no real clock, so it counts its sleeps.
+const POLLS_MAX: u32 = 180_000;
+
+pub(crate) struct Run {
+    pub(crate) name: String,
+    seed: u64,
+    variables: Vec<(&'static str, &'static str)>,
+}
+
+impl fmt::Display for Run {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}/{}", self.name, self.seed)
+    }
+}
+
+/// A directory in memory if possible, because the store syncs its files.
+fn temporary_directory() -> TempDir {
+    let name = format!("timberline-{}", uuid::Uuid::new_v4());
+    TempDir::with_prefix_in(&name, "/dev/shm")
+        .or_else(|_| TempDir::with_prefix(&name))
+        .unwrap()
+}
+
+/// A new directory whose path is the same in every repetition of the run.
+pub(crate) fn directory() -> TempDir {
+    let name = format!("{:08x}", rand::random::<u32>());
+    tempfile::Builder::new()
+        .prefix(&name)
+        .rand_bytes(0)
+        .tempdir_in("/proc/self/cwd")
+        .unwrap()
+}
+
+impl Run {
+    pub(crate) fn new(name: &str, seed: u64) -> Run {
+        Run {
+            name: name.to_owned(),
+            seed,
+            variables: Vec::new(),
+        }
+    }
+
+    /// The run that this process must execute.
+    pub(crate) fn requested() -> Option<Run> {
+        let run = std::env::var("SIM_RUN").ok()?;
+        let (name, seed) = run.split_once('/').expect("SIM_RUN is NAME/SEED");
+        Some(Run::new(name, seed.parse().expect("the seed is a number")))
+    }
+
+    /// Runs in this process. A panic on any host ends it.
+    pub(crate) fn execute(self, start: fn() -> LocalBoxFuture<'static, ()>) {
+        let files = temporary_directory();
+        std::env::set_current_dir(&files).unwrap();
+        let (print_panic, path) = (std::panic::take_hook(), files.path().to_owned());
+        std::panic::set_hook(Box::new(move |panic| {
+            eprint!(
+                "{:.3?} {}:",
+                simulation::elapsed(),
+                simulation::current_host()
+            );
+            print_panic(panic);
+            let _ = std::fs::remove_dir_all(&path);
+            std::process::exit(101);
+        }));
+        log_events();
+        mad_turmoil::rand::set_rng(StdRng::seed_from_u64(self.seed));
+        let _clocks = mad_turmoil::time::SimClocksGuard::init();
+        let hashes_packets = std::env::var_os("SIM_HASH_PACKETS").is_some();
+        // This thread has already seeded its hash tables from the operating system.
+        let thread = std::thread::Builder::new().stack_size(64 << 20);
+        let trace = thread
+            .spawn(move || simulation::run(self.seed, hashes_packets, start()))
+            .unwrap()
+            .join()
+            .unwrap();
+        eprintln!("passed after {:?} of virtual time", trace.duration);
+        if hashes_packets {
+            eprintln!("the hash of all packets is {:016x}", trace.packets_hash);
+        }
+    }
+
+    /// Runs in a child process, and returns its log.
+    pub(crate) fn passes(&self) -> Result<String, Failed> {
+        let files = temporary_directory();
+        let path = files.path().join("log");
+        let status = self.spawn(&path)?;
+        let log = String::from_utf8_lossy(&std::fs::read(path)?).into_owned();
+        if status.success() {
+            return Ok(log);
+        }
+        let lines = Vec::from_iter(log.lines());
+        let last = lines[lines.len().saturating_sub(REPORTED_LINES)..].join("\n");
+        Err(format!("{last}\n{status}\n{}", self.command()).into())
+    }
+
+    /// Checks that two runs have the same log and the same packets.
+    pub(crate) fn repeats(mut self) -> Result<(), Failed> {
+        self.variables.push(("SIM_HASH_PACKETS", "1"));
+        let (first, second) = (self.passes()?, self.passes()?);
+        match first
+            .lines()
+            .zip(second.lines())
+            .find(|(one, other)| one != other)
+        {
+            None => Ok(()),
+            Some((one, other)) => {
+                Err(format!("two runs differ:\n{one}\n{other}\n{}", self.command()).into())
+            }
+        }
+    }
+
+    fn command(&self) -> String {
+        let variables = String::from_iter(
+            self.variables
+                .iter()
+                .map(|(name, value)| format!("{name}={value} ")),
+        );
+        let build = if cfg!(debug_assertions) {
+            "--workspace"
+        } else {
+            "--release -p timberline-test-cluster"
+        };
+        format!(
+            "To repeat it with the whole log: {variables}SIM_RUN={self} cargo test {build} --test simulation"
+        )
+    }
+
+    fn spawn(&self, log: &Path) -> std::io::Result<ExitStatus> {
+        let log = std::fs::File::create(log)?;
+        let mut child = Command::new(std::env::current_exe()?)
+            .env("SIM_RUN", self.to_string())
+            .envs(self.variables.iter().copied())
+            .stdout(log.try_clone()?)
+            .stderr(log)
+            .spawn()?;
+        for _ in 0..POLLS_MAX {
+            match child.try_wait()? {
+                Some(status) => return Ok(status),
+                None => std::thread::sleep(POLL_INTERVAL),
+            }
+        }
+        child.kill()?;
+        child.wait()
+    }
+}
+
+/// Logs with the virtual time and the host. Spans are off, because all hosts share one thread.
+fn log_events() {
+    let targets = std::env::var("RUST_LOG").unwrap_or_else(|_| "info".to_owned());
+    let targets: Targets = format!("turmoil=off,{targets}").parse().expect("RUST_LOG");
+    let time: fn(&mut Writer<'_>) -> fmt::Result = |line| {
+        write!(
+            line,
+            "{:8.3} {}",
+            simulation::elapsed().as_secs_f64(),
+            simulation::current_host()
+        )
+    };
+    let format = tracing_subscriber::fmt::layer()
+        .with_ansi(false)
+        .with_target(false)
+        .with_timer(time)
+        .with_writer(std::io::stderr);
+    tracing_subscriber::registry()
+        .with(format)
+        .with(targets)
+        .with(filter_fn(|metadata| metadata.is_event()))
+        .init();
+}

@@ -1,0 +1,20 @@
+//! Scripted tests of simulated clusters. They wait for conditions with a deadline in virtual time.
+
+mod backup;
+mod copies;
+mod damage;
+mod delays;
+mod disks;
+mod follower_reads;
+mod groups;
+mod loss;
+mod metadata;
+mod metadata_snapshots;
+mod metrics;
+mod operations;
+mod queues;
+mod space;
+mod stale_metadata;
+mod tiering;
+mod transactions;
+mod unclean_recovery;

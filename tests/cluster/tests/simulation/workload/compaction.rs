@@ -1,0 +1,100 @@
+//! Updates and deletes the keys of a compacted topic.
+
+use std::collections::BTreeMap;
+
+use timberline_client::{Client, Position};
+use timberline_test_cluster::rack;
+
+use super::context::{Context, connect, ensure, retry};
+use super::history::{History, number, offset, read, value};
+
+pub(super) const TOPIC: &str = "table";
+const VALUE_BYTES: usize = 400;
+
+/// Each key changes half as often as the previous one, so some keys have only old records.
+fn key(number: usize) -> u32 {
+    (number + 1).trailing_zeros()
+}
+
+fn is_deletion(number: usize) -> bool {
+    number % 7 == 6
+}
+
+pub(super) async fn run(context: &Context) {
+    let settings = [
+        ("cleanup.policy", "compact"),
+        ("remote.storage.enable", "false"),
+        ("max.compaction.lag.ms", "2000"),
+        ("delete.retention.ms", "1000"),
+    ];
+    context.create(TOPIC, 1, &settings).await;
+    let (producer, history) = (context.producer().await, context.history(TOPIC, 0));
+    let write = async || {
+        history
+            .write_with(&producer, |number, mut record| {
+                record.value = (!is_deletion(number)).then(|| value(number, VALUE_BYTES).into());
+                record.with_key(key(number).to_string())
+            })
+            .await
+    };
+    while context.continues_after(0..=500).await {
+        write().await;
+    }
+    history.complete(write).await;
+    retry("the topic is compacted", async || {
+        let (_, status) = context.admin.describe_compaction(TOPIC).await?;
+        ensure(
+            status
+                .iter()
+                .any(|status| status.compacted_offset >= history.end() && !status.pending),
+            &status,
+        )
+    })
+    .await;
+    for broker in context.brokers() {
+        let client = connect(&context.addresses, Some(rack(broker))).await;
+        assert_eq!(
+            check(history, &client, TOPIC).await,
+            0,
+            "INV-13: broker {broker} serves superseded values"
+        );
+    }
+}
+
+/// Checks that a topic has the last value of each key before its end. Returns the number of superseded records.
+pub(super) async fn check(history: &History, client: &Client, topic: &str) -> usize {
+    let end = offset(client, topic, 0, Position::Latest).await;
+    let (records, mut table) = (read(client, topic, 0).await, BTreeMap::new());
+    for record in &records {
+        let number = record.value.is_some().then(|| number(&record.value));
+        number.inspect(|number| history.observe(record.offset, *number));
+        table.insert(
+            str::from_utf8(record.key.as_ref().unwrap())
+                .unwrap()
+                .parse::<u32>()
+                .unwrap(),
+            number,
+        );
+    }
+    // A write without a response may or may not have taken effect.
+    let mut possible = BTreeMap::new();
+    for (number, write) in history.writes.borrow().iter().enumerate() {
+        let (values, value) = (
+            possible.entry(key(number)).or_insert(vec![None]),
+            (!is_deletion(number)).then_some(number),
+        );
+        match write.seen {
+            Some((_, offset)) if offset < end => *values = vec![value],
+            Some(_) => {}
+            None => values.push(value),
+        }
+    }
+    for (key, values) in possible {
+        let found = table.get(&key).copied().flatten();
+        assert!(
+            values.contains(&found),
+            "INV-1: key {key} of {topic} has {found:?} instead of one of {values:?}"
+        );
+    }
+    records.len() - table.len()
+}

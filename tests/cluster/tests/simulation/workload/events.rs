@@ -1,0 +1,86 @@
+//! Plain writes and reads, which every run has.
+
+use futures::future::join_all;
+use timberline_test_cluster::rack;
+
+use super::context::{Context, Feature, connect, ensure, receive, retry};
+use super::history::{History, consumer};
+
+pub(super) const TOPIC: &str = "events";
+
+pub(super) fn histories(context: &Context) -> [&'static History; 2] {
+    [0, 1].map(|partition| context.history(TOPIC, partition))
+}
+
+pub(super) async fn create(context: &Context) {
+    context.create(TOPIC, 2, &[]).await;
+}
+
+pub(super) async fn run(context: &Context) {
+    let producer = context.producer().await;
+    let write = async |history: &History| {
+        while context.continues_after(0..=500).await {
+            let count = rand::random_range(1..=3);
+            join_all((0..count).map(|_| history.write(&producer, rand::random_range(8..2000))))
+                .await;
+        }
+        history
+            .complete(async || history.write(&producer, 8).await)
+            .await;
+    };
+    let histories = histories(context);
+    tokio::join!(
+        join_all(histories.map(&write)),
+        join_all(histories.map(|history| follow(context, history)))
+    );
+    if context.has(Feature::Tiering) {
+        check_tier(context).await;
+    }
+    // INV-4: a consumer reads from the replica in its rack.
+    for broker in context.brokers() {
+        let client = connect(&context.addresses, Some(rack(broker))).await;
+        join_all(histories.map(|history| history.check(&client))).await;
+    }
+}
+
+/// Reads new records as they arrive, and sometimes starts again.
+async fn follow(context: &Context, history: &History) {
+    while context.has_faults.get() {
+        let client = connect(
+            &context.addresses,
+            Some(rack(rand::random_range(context.brokers()))),
+        )
+        .await;
+        let (mut consumer, mut position) = (consumer(&client, TOPIC, history.partition).await, 0);
+        let goal = history.end() + rand::random_range(20..200);
+        retry("a consumer gets new records", async || {
+            while position < goal
+                && let Some(record) = receive(consumer.recv()).await
+            {
+                history.observe_from(position, &[record]);
+                position += 1;
+            }
+            ensure(
+                position == goal || history.is_read_to(position),
+                (history.partition, position),
+            )
+        })
+        .await;
+    }
+}
+
+async fn check_tier(context: &Context) {
+    retry("records are evicted", async || {
+        let tier = context.admin.describe_storage(TOPIC).await?.tier;
+        let evicted = tier
+            .iter()
+            .filter(|status| status.local_start_offset > 0 && status.pending_bytes == 0);
+        ensure(evicted.count() == 2, &tier)
+    })
+    .await;
+    let report = retry("the objects are verified", async || {
+        context.admin.verify_tier(TOPIC, 0, true).await
+    })
+    .await;
+    assert!(report.damage.is_empty(), "INV-14: {report:?}");
+}

@@ -1,0 +1,202 @@
+//! The faults. Each kind has its own schedule, so that they overlap.
+
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::path::Path;
+use std::time::Duration;
+
+use futures::future::join_all;
+use rand::seq::IndexedRandom;
+use timberline_storage::disk::{Disk, FaultDisk};
+use timberline_test_cluster::simulation::{CLIENTS, Condition, change, elapsed};
+use timberline_test_cluster::{Cluster, Member};
+
+use super::context::{Context, Feature, pause, retry};
+use super::history::History;
+use super::retention::trim;
+
+/// The time at which the faults end.
+const END: Duration = Duration::from_secs(20);
+const FILLER_BYTES: usize = 250_000;
+
+/// Pauses, but not beyond the end. Returns whether another fault may begin.
+async fn wait(ms: RangeInclusive<u64>) -> bool {
+    let _ = tokio::time::timeout(END.saturating_sub(elapsed()), pause(ms)).await;
+    elapsed() < END
+}
+
+fn pick<T: Copy>(choices: &[T]) -> T {
+    *choices.choose(&mut rand::rng()).unwrap()
+}
+
+/// Returns with every broker running on a healthy host.
+pub(super) async fn run(context: &Context, cluster: &mut Cluster) {
+    let hosts = Vec::from_iter(cluster.up().map(Member::host));
+    // The guarantees hold while a majority of the clocks is right.
+    let wrong_clock = [pick(&hosts)];
+    tokio::join!(
+        join_all(
+            cluster
+                .members
+                .values_mut()
+                .map(|member| crash(context, member))
+        ),
+        partition(context, &hosts),
+        fill_disks(context),
+        degrade(
+            context,
+            Feature::WrongClock,
+            &wrong_clock,
+            |condition, is_faulty| {
+                condition.clock_offset_ms = i64::from(is_faulty)
+                    * pick(&[-1, 1])
+                    * pick(&[120_000, 3_600_000, 30 * 86_400_000]);
+            }
+        ),
+        degrade(
+            context,
+            Feature::SlowDisks,
+            &hosts,
+            |condition, is_faulty| {
+                condition.sync_delay_ms = u64::from(is_faulty) * pick(&[10, 100, 1000]);
+            }
+        ),
+        degrade(
+            context,
+            Feature::FailingStore,
+            &hosts,
+            |condition, is_faulty| {
+                condition.store_failure_percent = u32::from(is_faulty) * pick(&[0, 2, 10, 100]);
+                condition.store_delay_ms = u64::from(is_faulty) * pick(&[0, 50, 3000]);
+            }
+        ),
+        tokio::time::sleep(END.saturating_sub(elapsed())),
+    );
+    tracing::info!("the faults have ended");
+    context.has_faults.set(false);
+}
+
+async fn degrade(
+    context: &Context,
+    fault: Feature,
+    hosts: &[IpAddr],
+    set: fn(&mut Condition, bool),
+) {
+    while context.has(fault) && wait(0..=4000).await {
+        for host in hosts.choose_multiple(&mut rand::rng(), rand::random_range(1..=hosts.len())) {
+            change(*host, |condition| set(condition, true));
+            tracing::info!(%host, ?fault, "fault");
+        }
+        wait(500..=8000).await;
+        hosts
+            .iter()
+            .for_each(|host| change(*host, |condition| set(condition, false)));
+        tracing::info!(?fault, "a fault ends");
+    }
+}
+
+async fn crash(context: &Context, member: &mut Member) {
+    while context.has(Feature::Crashes) && wait(500..=16_000).await {
+        assert_eq!(member.broker().given_up(), None);
+        let how = pick(&["stop", "kill", "power loss", "power loss"]);
+        tracing::info!(broker = member.id, how, "fault");
+        if how == "stop" {
+            member.stop().await;
+        }
+        member.crash(how == "power loss").await;
+        context
+            .disks
+            .borrow_mut()
+            .insert(member.id, member.disk.clone());
+        wait(0..=pick(&[100, 4000])).await;
+        if rand::random_ratio(1, 4) {
+            tokio::select! {
+                _ = member.start() => {}
+                () = pause(1..=100) => tracing::info!(how = "power loss during startup", "fault"),
+            }
+        }
+        if !member.is_up() {
+            retry("a broker starts", async || {
+                // An interrupted or failed start must have ended.
+                pause(2..=2).await;
+                match how {
+                    "kill" => member.disk.kill(),
+                    _ => member.disk.power_loss(),
+                }
+                member
+                    .start()
+                    .await
+                    .inspect_err(|error| assert!(context.has(Feature::FullDisks), "{error}"))
+            })
+            .await;
+        }
+    }
+}
+
+/// Cuts links. Their packets arrive when they are repaired, as TCP's retransmissions would.
+async fn partition(context: &Context, hosts: &[IpAddr]) {
+    while context.has(Feature::Partitions) && wait(0..=5000).await {
+        let host = pick(hosts);
+        let mut others = [hosts, &[CLIENTS]].concat();
+        others.retain(|other| *other != host && rand::random_ratio(2, 3));
+        tracing::info!(%host, unreachable = ?others, "fault");
+        others.iter().for_each(|other| turmoil::hold(host, *other));
+        wait(100..=6000).await;
+        others
+            .iter()
+            .for_each(|other| turmoil::release(host, *other));
+        tracing::info!("the network is repaired");
+    }
+}
+
+/// Sets each disk's capacity. It is set twice, because a crash may be copying a disk.
+async fn resize_disks(context: &Context, capacity: impl Fn(&FaultDisk) -> Option<u64>) {
+    for _ in 0..2 {
+        context
+            .disks
+            .borrow()
+            .values()
+            .for_each(|disk| disk.set_capacity(capacity(disk)));
+        pause(3..=3).await;
+    }
+}
+
+/// Fills all disks with one topic. A trim must then free them, without more space.
+async fn fill_disks(context: &Context) {
+    if !context.has(Feature::FullDisks) {
+        return;
+    }
+    context
+        .create(
+            "filler",
+            1,
+            &[
+                ("remote.storage.enable", "false"),
+                ("segment.bytes", "1048576"),
+            ],
+        )
+        .await;
+    let (producer, history) = (context.producer().await, History::new("filler", 0));
+    wait(0..=10_000).await;
+    for _ in 0..8 {
+        history.write(&producer, FILLER_BYTES).await;
+    }
+    tracing::info!(fault = ?Feature::FullDisks, "fault");
+    let root = Path::new("/");
+    // With little free space, another program has taken the margin.
+    resize_disks(context, |disk| {
+        Some(
+            disk.total_bytes(root).ok()? - disk.free_bytes(root).ok()?
+                + pick(&[0, 1 << 20, 3 << 20]),
+        )
+    })
+    .await;
+    while history.write(&producer, FILLER_BYTES).await {}
+    retry("a full cluster is trimmed", async || {
+        trim(context, "filler", None).await
+    })
+    .await;
+    context.await_size_on_disk("filler", 3 << 19).await;
+    tracing::info!(fault = ?Feature::FullDisks, "a fault ends");
+    resize_disks(context, |_| None).await;
+}

@@ -1,0 +1,102 @@
+//! Applications that use a random subset of the features at once, under a random subset of the faults.
+//!
+//! Each application checks its guarantees while it runs. When the faults have ended, it checks that it makes
+//! progress, and that the stored records agree with the responses that it got.
+
+mod compaction;
+mod context;
+mod delays;
+mod events;
+mod faults;
+mod groups;
+mod history;
+mod operator;
+mod queues;
+mod restores;
+mod retention;
+mod transactions;
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::try_join_all;
+use timberline_broker::config::{BrokerConfig, Span};
+use timberline_test_cluster::Cluster;
+use tokio::task::spawn_local;
+
+use self::context::{Context, Feature};
+
+/// Configures a cluster with its own store, and with timers that fire several times during a run.
+fn cluster(brokers: i32, has_backup: bool) -> Cluster {
+    let (mut cluster, files) = (Cluster::of(brokers), crate::run::directory().keep());
+    std::fs::create_dir(files.join("store")).unwrap();
+    for member in cluster.members.values_mut() {
+        let config = &mut member.config;
+        // The logs are on the simulated disk, but the tier's cache is in this directory.
+        config.storage.data_dir = files.join(member.id.to_string());
+        std::fs::create_dir(&config.storage.data_dir).unwrap();
+        config.listen.grpc.set_port(7071);
+        config.broker.shards = rand::random_range(1..=2);
+        config.cluster.election_timeout = BrokerConfig::default().cluster.election_timeout;
+        config.log.housekeeping_interval = Span(500);
+        config.tier.url = files.join("store").display().to_string();
+        config.tier.timeout = Span(2_000);
+        config.tier.delete_delay = Span(5_000);
+        config.backup.enable = has_backup;
+        config.backup.interval = Span(5_000);
+    }
+    cluster
+}
+
+pub(crate) async fn run() {
+    let features = Feature::choose();
+    tracing::info!(?features, "starting the workload");
+    let brokers = 3 + i32::from(features.contains(&Feature::Moves));
+    let mut cluster = cluster(brokers, features.contains(&Feature::Restores));
+    cluster.start_all().await;
+    let context = Context::new(&cluster, features).await;
+    events::create(context).await;
+
+    let optional = [
+        (
+            Feature::Transactions,
+            transactions::run(context).boxed_local(),
+        ),
+        (Feature::Groups, groups::run(context).boxed_local()),
+        (Feature::Compaction, compaction::run(context).boxed_local()),
+        (Feature::Retention, retention::run(context).boxed_local()),
+        (Feature::Queues, queues::run(context).boxed_local()),
+        (Feature::Delays, delays::run(context).boxed_local()),
+        (Feature::Restores, restores::run(context).boxed_local()),
+        (
+            Feature::Moves,
+            operator::move_partitions(context).boxed_local(),
+        ),
+    ];
+    let enabled = optional
+        .into_iter()
+        .filter(|(feature, _)| context.has(*feature));
+    let mut applications = Vec::from_iter(enabled.map(|(_, application)| spawn_local(application)));
+    applications.push(spawn_local(events::run(context)));
+    applications.push(spawn_local(operator::watch_leaders(context)));
+
+    faults::run(context, &mut cluster).await;
+    try_join_all(applications).await.unwrap();
+    operator::await_health(context, &cluster).await;
+}
+
+/// Ten minutes of a cluster of three with about ten records per second.
+pub(crate) async fn benchmark() {
+    let cluster = Cluster::start_for_failover(3).await;
+    let context = Context::new(&cluster, Vec::new()).await;
+    context.create("t", 3, &[]).await;
+    let producer = context.producer().await;
+    for partition in (0..3).cycle().take(6000) {
+        let history = context.history("t", partition);
+        tokio::join!(
+            history.write(&producer, 100),
+            tokio::time::sleep(Duration::from_millis(100))
+        );
+    }
+    context.history("t", 0).check(&context.client).await;
+}

@@ -1,0 +1,78 @@
+//! Moves partitions, and watches the cluster's own reports.
+
+use std::collections::BTreeMap;
+
+use rand::seq::{IndexedRandom, SliceRandom};
+use timberline_test_cluster::Cluster;
+
+use super::context::{Context, ensure, retry};
+
+pub(super) async fn move_partitions(context: &Context) {
+    let (admin, mut brokers) = (&context.admin, Vec::from_iter(context.brokers()));
+    while context.continues_after(0..=2000).await {
+        let topics = admin.list_topics(true).await.unwrap_or_default();
+        let Some(topic) = topics.choose(&mut rand::rng()) else {
+            continue;
+        };
+        let partition = rand::random_range(0..topic.partitions.len() as i32);
+        brokers.shuffle(&mut rand::rng());
+        let result = match rand::random_ratio(2, 3) {
+            true => admin
+                .move_partition(&topic.name, partition, &brokers[..3], false)
+                .await
+                .map(drop),
+            false => admin
+                .transfer_leader(&topic.name, partition, Some(brokers[0]))
+                .await
+                .map(drop),
+        };
+        tracing::info!(
+            topic.name,
+            partition,
+            ?brokers,
+            is_ok = result.is_ok(),
+            "requested a move"
+        );
+    }
+    retry("all moves end", async || {
+        let moves = admin.list_reassignments(None).await?;
+        ensure(moves.is_empty(), &moves)
+    })
+    .await;
+}
+
+pub(super) async fn watch_leaders(context: &Context) {
+    let mut leaders = BTreeMap::new();
+    while context.continues_after(0..=1000).await {
+        for topic in context.admin.list_topics(false).await.unwrap_or_default() {
+            for partition in topic
+                .partitions
+                .iter()
+                .filter(|partition| partition.leader_id.is_some())
+            {
+                let term = (
+                    topic.name.clone(),
+                    partition.partition,
+                    partition.leader_epoch,
+                );
+                assert_eq!(
+                    *leaders.entry(term).or_insert(partition.leader_id),
+                    partition.leader_id,
+                    "INV-7: {partition:?}"
+                );
+            }
+        }
+    }
+}
+
+pub(super) async fn await_health(context: &Context, cluster: &Cluster) {
+    retry("the cluster is healthy", async || {
+        let health = context.admin.cluster_health().await?;
+        ensure(health.problems.is_empty(), &health.problems)?;
+        ensure(health.status.rack_loss_survivable, "INV-10")
+    })
+    .await;
+    for member in cluster.members.values() {
+        assert_eq!(member.broker().given_up(), None);
+    }
+}
