@@ -1,5 +1,21 @@
 //! Changing and inspecting topics and their configuration.
 
+pub(crate) mod access;
+pub(crate) mod backup;
+pub(crate) mod cluster;
+pub(crate) mod delays;
+pub(crate) mod explain;
+pub(crate) mod groups;
+pub(crate) mod health;
+pub(crate) mod logs;
+pub(crate) mod queue_records;
+pub(crate) mod queues;
+pub(crate) mod redrive;
+pub(crate) mod registry;
+pub(crate) mod restore;
+pub(crate) mod tier;
+pub(crate) mod transactions;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -32,21 +32,6 @@
 #![forbid(unsafe_code)]
 
 mod admin;
-mod admin_access;
-mod admin_backup;
-mod admin_cluster;
-mod admin_delays;
-mod admin_explain;
-mod admin_groups;
-mod admin_health;
-mod admin_logs;
-mod admin_queue_records;
-mod admin_queues;
-mod admin_redrive;
-mod admin_registry;
-mod admin_restore;
-mod admin_tier;
-mod admin_transactions;
 mod backoff;
 mod builders;
 mod client;
@@ -65,51 +50,51 @@ mod rejection;
 mod transaction;
 mod types;
 
-pub use crate::admin_groups::types::CommittedOffset;
-pub use crate::admin_groups::types::Coordinator;
-pub use crate::admin_groups::types::GroupDescription;
-pub use crate::admin_groups::types::GroupList;
-pub use crate::admin_groups::types::GroupMember;
-pub use crate::admin_groups::types::GroupPartition;
-pub use crate::admin_groups::types::GroupRepair;
-pub use crate::admin_groups::types::GroupState;
-pub use crate::admin_groups::types::GroupSummary;
-pub use crate::admin_groups::types::OffsetOutcome;
-pub use crate::admin_groups::types::ResetOutcome;
-pub use crate::admin_groups::types::ResetTarget;
-pub use crate::admin_groups::types::ResetTo;
-pub use crate::admin_groups::types::TopicSelection;
+pub use crate::admin::groups::types::CommittedOffset;
+pub use crate::admin::groups::types::Coordinator;
+pub use crate::admin::groups::types::GroupDescription;
+pub use crate::admin::groups::types::GroupList;
+pub use crate::admin::groups::types::GroupMember;
+pub use crate::admin::groups::types::GroupPartition;
+pub use crate::admin::groups::types::GroupRepair;
+pub use crate::admin::groups::types::GroupState;
+pub use crate::admin::groups::types::GroupSummary;
+pub use crate::admin::groups::types::OffsetOutcome;
+pub use crate::admin::groups::types::ResetOutcome;
+pub use crate::admin::groups::types::ResetTarget;
+pub use crate::admin::groups::types::ResetTo;
+pub use crate::admin::groups::types::TopicSelection;
 pub use crate::ids::TopicId;
 pub use crate::types::CompactionStatus;
-pub use admin::{Admin, TopicStorage, TrimTarget};
-pub use admin_access::{AccessDecision, Acl, AclOperation, AclResource, Quota, UsageLimits};
-pub use admin_backup::{
+pub use admin::access::{AccessDecision, Acl, AclOperation, AclResource, Quota, UsageLimits};
+pub use admin::backup::{
     BACKUP_LEVEL, BackupDamage, BackupReport, RestorePoint, RestorePoints, VERIFIED_BACKUP_LEVEL,
 };
-pub use admin_delays::{
+pub use admin::delays::{
     DELIVER_AT_HEADER, DelayPartition, DelayStatus, DelayTopic, ScheduledRecord,
 };
-pub use admin_explain::{AffectedPartition, GroupExplanation, GroupFinding};
-pub use admin_health::{
+pub use admin::explain::{AffectedPartition, GroupExplanation, GroupFinding};
+pub use admin::health::{
     ClusterHealth, CopyProgress, HealthProblem, RepairOutlook, TaskState, TaskStatus,
 };
-pub use admin_logs::COMPACTION_LEVEL;
-pub use admin_queue_records::{RecordAction, RecordFilter, RecordState, UnfinishedRecord};
-pub use admin_queues::{
+pub use admin::logs::COMPACTION_LEVEL;
+pub use admin::queue_records::{RecordAction, RecordFilter, RecordState, UnfinishedRecord};
+pub use admin::queues::{
     DEAD_LETTER_TOPIC, QUEUE_OPERATIONS_LEVEL, QUEUES_LEVEL, QueueDescription, QueueList,
     QueueMember, QueuePartition, QueueSummary,
 };
-pub use admin_redrive::{DeadLetter, MissingOriginal, Redrive, RedriveOptions};
-pub use admin_registry::{REGISTRY_LEVEL, RegistryResponse, RegistryRole, RegistryStatus};
-pub use admin_restore::{
+pub use admin::redrive::{DeadLetter, MissingOriginal, Redrive, RedriveOptions};
+pub use admin::registry::{REGISTRY_LEVEL, RegistryResponse, RegistryRole, RegistryStatus};
+pub use admin::restore::{
     ClusterRestore, PlannedTopic, PointChoice, Restore, RestorePlan, RestoreRequest, RestoreStatus,
     Rollback, SavedPosition, SavedPositions, TopicRestore,
 };
-pub use admin_tier::{
+pub use admin::tier::{
     AdoptedStore, BrokerStoreReport, STORE_LEVEL, StoreCheck, StoreReport, TIER_LEVEL, TierDamage,
     TierReport,
 };
-pub use admin_transactions::{TransactionList, TransactionPhase, TransactionSummary};
+pub use admin::transactions::{TransactionList, TransactionPhase, TransactionSummary};
+pub use admin::{Admin, TopicStorage, TrimTarget};
 pub use client::Client;
 pub use consumer::{BatchRecord, ConsumedRecord, Consumer, Outage, Position, RecordBatch};
 pub use error::{Error, Result};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 
 use super::{Delivery, Producer, ProducerRecord};
-use crate::admin_delays::DELIVER_AT_HEADER;
+use crate::admin::delays::DELIVER_AT_HEADER;
 use crate::error::Result;
 
 const CACHE_TIME: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use timberline_proto::v1;
 use tokio::time::{Instant, sleep_until};
 
 use crate::admin::Admin;
-use crate::admin_queues::{DEAD_LETTER_TOPIC, call};
+use crate::admin::queues::{DEAD_LETTER_TOPIC, call};
 use crate::connection::Connection;
 use crate::error::Result;
 

@@ -3,8 +3,8 @@
 use futures::future::BoxFuture;
 use timberline_proto::v1::{self, plan_restore_request::Request};
 
+use crate::admin::backup::{RestorePoint, call, non_empty, point_of};
 use crate::admin::{Admin, request_id};
-use crate::admin_backup::{RestorePoint, call, non_empty, point_of};
 use crate::error::Result;
 
 /// The arguments of [`Admin::restore_cluster`].

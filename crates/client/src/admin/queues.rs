@@ -6,9 +6,9 @@ use futures::future::BoxFuture;
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
+use crate::admin::groups::reset_item;
+use crate::admin::groups::types::{ResetOutcome, ResetTarget};
 use crate::admin::{Admin, request_id};
-use crate::admin_groups::reset_item;
-use crate::admin_groups::types::{ResetOutcome, ResetTarget};
 use crate::connection::Connection;
 use crate::error::Result;
 use crate::types::{ConfigChange, ConfigEntry};

@@ -7,7 +7,7 @@ use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
 use crate::admin::Admin;
-use crate::admin_groups::types::{
+use crate::admin::groups::types::{
     CommittedOffset, Coordinator, GroupDescription, GroupList, GroupRepair, GroupSummary,
     OffsetOutcome, ResetOutcome, ResetTarget, ResetTo, TopicSelection,
 };

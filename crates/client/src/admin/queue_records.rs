@@ -8,7 +8,7 @@ use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
 use crate::admin::Admin;
-use crate::admin_queues::call;
+use crate::admin::queues::call;
 use crate::connection::Connection;
 use crate::error::Result;
 

@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use timberline_proto::v1;
 
 use crate::admin::Admin;
-use crate::admin_backup::non_empty;
+use crate::admin::backup::non_empty;
 use crate::client::Call;
 use crate::connection::Connection;
 use crate::error::Result;
