@@ -16,17 +16,19 @@
 //! supplies the missing entries.
 //!
 //! A read error may pass, so nothing is concluded from one without consent: recovery fails, and has
-//! changed nothing that a later attempt needs (ADR 0052).
+//! changed nothing that a later attempt needs (ADR 0052). `decisions` lists the cases.
 //!
 //! The cost is proportional to the bytes written since the last checkpoint. Unchanged replicas are
 //! loaded from their table rows.
 
+mod decisions;
 pub(crate) mod files;
 pub(crate) mod format;
 mod journal;
 pub(crate) mod lost;
 pub(crate) mod repaired;
 mod replica;
+mod tables;
 mod walk;
 
 use std::collections::BTreeMap;
@@ -39,8 +41,8 @@ use timberline_runtime::sync::{Mutex, RwLock};
 use crate::bugs::Bug;
 use crate::disk::{DirLock, DiskFile, OpenMode};
 use crate::error::{Error, Result};
+use crate::files::Shared;
 use crate::files::segment::Segment;
-use crate::files::{ACCEPT_READ_ERRORS, Shared};
 use crate::format::file_header::FIRST_FRAME;
 use crate::format::journal::encoding::{self, Record};
 use crate::format::journal::ring::{Ring, Scan};
@@ -49,15 +51,16 @@ use crate::format::table::{Table, TableReplica};
 use crate::options::LogConfig;
 use crate::raft::RaftLog;
 use crate::raft::scheduler::Scheduler;
-use crate::store::checkpoint::{self, Checkpoints};
+use crate::store::checkpoint::Checkpoints;
 use crate::store::erase::Erasure;
-use crate::store::external::{ExternalJournal, open_if_present};
+use crate::store::external::ExternalJournal;
 use crate::store::group_commit::{Journal, JournalCounters};
 use crate::store::{Inner, Opened, Store};
 use files::Listing;
 use format::{Identity, JournalFormat};
-use journal::FoundJournal;
+use journal::{FoundJournal, ReadJournal};
 use replica::Replay;
+use tables::Tables;
 
 /// The findings of recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -95,6 +98,9 @@ struct DirectoryState {
     table: Table,
     /// Whether the checkpoint table was lost and rebuilt from the segments.
     rebuilt: bool,
+    /// See [`RecoveryReport`].
+    table_lost: bool,
+    ends_lost: bool,
     slot: usize,
     slots: [Arc<dyn DiskFile>; 2],
     ring: Ring,
@@ -112,7 +118,8 @@ pub(crate) fn open(
     let identity = format::open_or_create(&shared, &mut report)?;
     let listing = files::list(&shared, &mut report)?;
     let found = read_directory_state(&shared, identity, &listing, &mut report)?;
-    if report.ends_lost && !shared.options.accept_lost_ends {
+    let ends_lost = found.ends_lost;
+    if ends_lost && !shared.options.accept_lost_ends {
         return Err(Error::Refused(format!(
             "{}; start the broker once, so that it recovers the directory",
             report.damage.join("; ")
@@ -136,16 +143,17 @@ pub(crate) fn open(
     let boot = found.scan.boot + 1;
     // Assume that a lost checkpoint table was the newer one, so stray bytes may follow the last
     // entry of any log.
-    report.clean = found.table.clean && found.scan.commits.is_empty() && !report.table_lost;
+    let clean = found.table.clean && found.scan.commits.is_empty() && !found.table_lost;
+    (report.clean, report.table_lost, report.ends_lost) = (clean, found.table_lost, ends_lost);
     let next_file = listing
         .max_id()
         .max(found.table.next_file.saturating_sub(1))
         + 1;
     // A power loss can resurrect a file whose removal was not durable, so its ID must not be
     // reused. IDs allocated since the checkpoint are known only from the remaining files.
-    let of_this_boot = if report.clean { 0 } else { boot << BOOT_SHIFT };
+    let of_this_boot = if clean { 0 } else { boot << BOOT_SHIFT };
     shared.set_next_file(next_file.max(of_this_boot));
-    let mut replay = Replay::new(&shared, &found.table, report.clean, &listing);
+    let mut replay = Replay::new(&shared, &found.table, clean, &listing);
     replay.table_is_later = found.rebuilt;
     for (commit, bytes) in &found.scan.commits {
         let is_proven = found.scan.is_proven(commit) || shared.has_bug(Bug::TrustGroupedSync);
@@ -169,7 +177,7 @@ pub(crate) fn open(
         whole.map_err(|m| Error::corrupt("the journal", m.0))?;
         replayed?;
     }
-    if report.ends_lost {
+    if ends_lost {
         lost::reconstruct_records(&shared, &listing, &found.table, &mut replay)?;
     }
     report.group_commits = found
@@ -178,13 +186,13 @@ pub(crate) fn open(
         .iter()
         .filter(|(c, _)| !c.closing)
         .count() as u64;
-    let recovered = replay.finish(&mut report)?;
+    let recovered = replay.finish(ends_lost, &mut report)?;
     let (dead, pending_deletion) = (recovered.dead, recovered.pending_deletion);
     let store = assemble(shared, scheduler, lock, found, boot, recovered.logs);
     // Keep these files in case the new checkpoint table is lost and replay starts from the previous
     // one.
     store.inner.checkpoints.lock().removed_segments = pending_deletion;
-    conclude(&store, &mut report, dead)?;
+    report.files_deleted = conclude(&store, ends_lost, dead)?;
     let logs = store.logs();
     for log in &logs {
         log.seal_closed();
@@ -209,7 +217,15 @@ pub(crate) fn verify_row(
         ranges.add(FIRST_FRAME, file.end);
         (file.id, ranges)
     });
-    walk::walk(shared, row, &links, files, &durable.collect(), report)
+    walk::walk(
+        shared,
+        row,
+        &links,
+        files,
+        &durable.collect(),
+        false,
+        report,
+    )
 }
 
 fn read_directory_state(
@@ -218,72 +234,28 @@ fn read_directory_state(
     listing: &Listing,
     report: &mut RecoveryReport,
 ) -> Result<DirectoryState> {
-    let from_cache = shared.has_bug(Bug::TrustCache);
-    let (mut tables, mut unreadable) = (Vec::new(), None);
-    for name in format::TABLES {
-        let Some(slot) =
-            open_if_present(&*shared.disk, &shared.dir.join(name), OpenMode::Existing)?
-        else {
-            continue;
-        };
-        match Table::read(&*slot, from_cache) {
-            Err(error) if error.is_read_error() => {
-                let name = shared.dir.join(name).display().to_string();
-                report.damage.push(format!("{name} cannot be read"));
-                unreadable = Some(name);
-            }
-            table => tables.extend(table?.map(|table| (name, table))),
-        }
-        // The checkpoint table that will be overwritten next must not be the only durable one.
-        slot.sync()
-            .map_err(Error::io("syncing the checkpoint tables"))?;
-    }
-    report.table_lost = tables.len() < format::TABLES.len() && !report.created;
-    let intact_tables = tables.len();
-    let newest = tables.into_iter().max_by_key(|(_, table)| table.generation);
-    let rebuilt = newest.is_none();
-    if let Some(name) = unreadable.as_ref().filter(|_| rebuilt) {
-        shared.give_up(name)?;
-    }
-    let is_own = |identity: &Identity| {
-        (newest.as_ref()).is_none_or(|(_, table)| table.directory == identity.directory)
-    };
-    let journal = FoundJournal::find(shared, identity.filter(is_own))?;
-    let identity = identity.map(|identity| identity.directory);
-    let identity = match (&newest, identity) {
-        (None, None) => lost::identify(shared, listing)?,
-        _ => identity,
-    };
-    let (name, table) = match (newest, identity) {
-        (Some(newest), _) => newest,
-        (None, Some(directory)) => {
-            let what = "both checkpoint tables are damaged; rebuilding them from the logs";
-            report.damage.push(what.into());
-            report.ends_lost = true;
-            let ring = journal.ring_file().map(Ring::whole).transpose()?;
-            let ring = ring.filter(|ring| ring.len() > 0);
-            let bytes = format::journal_bytes(shared);
-            // An unfinished snapshot installation may have allocated higher IDs.
-            let (disk, is_tiered) = (&*shared.disk, shared.options.tiered);
-            let (files, give_up) = (&listing.files, |name: &str| shared.give_up(name));
-            let (mut table, doubtful) =
-                lost::table(disk, files, directory, ring, bytes, is_tiered, &give_up)?;
-            if let Some(segment) = doubtful.filter(|name| shared.accept_loss(name).is_err()) {
-                return Err(Error::Refused(format!(
-                    "both checkpoint tables are lost and {segment} is damaged, so the start of its log is unknown. Give a broker whose data is replicated an empty data directory. To start anyway, which may delete tiered records or bring back trimmed ones, create the file {}",
-                    shared.dir.join(ACCEPT_READ_ERRORS).display()
-                )));
-            }
-            table.next_file = listing.max_id() + 1;
-            (format::TABLES[0], table)
-        }
-        (None, None) => {
-            // Peers cannot repair a directory without an identity, so their consent does not count.
-            unreadable.map_or(Ok(()), |name| shared.accept_loss(name))?;
-            return Err(checkpoint::no_table(&shared.dir));
-        }
-    };
-    let (ring, scan, external) = journal.read(shared, &table, intact_tables, report)?;
+    let tables = Tables::read(shared, &mut report.damage)?;
+    let (intact, table_lost) = (
+        tables.intact,
+        tables.intact < format::TABLES.len() && !report.created,
+    );
+    let journal = FoundJournal::find(
+        shared,
+        identity.filter(|identity| tables.may_belong_to(identity)),
+    )?;
+    let (slot, table) = tables.choose(shared, identity, listing, &journal, &mut report.damage)?;
+    let is_journal_needed = !table.clean || table_lost;
+    let ReadJournal {
+        ring,
+        scan,
+        external,
+        has_loss,
+    } = journal.read(
+        shared,
+        &table,
+        (intact, is_journal_needed),
+        &mut report.damage,
+    )?;
     let slots = [
         open_file(
             shared,
@@ -300,8 +272,10 @@ fn read_directory_state(
     shared.dirs.changed(&shared.dir);
     Ok(DirectoryState {
         table,
-        rebuilt,
-        slot: usize::from(name == format::TABLES[1]),
+        rebuilt: intact == 0,
+        table_lost,
+        ends_lost: intact == 0 || has_loss,
+        slot,
         slots,
         ring,
         scan,
@@ -386,9 +360,9 @@ fn assemble(
 }
 
 /// Ends recovery with a checkpoint that persists the recovered state and boot number, then deletes
-/// obsolete files.
-fn conclude(store: &Store, report: &mut RecoveryReport, dead: Vec<Arc<Segment>>) -> Result<()> {
-    let dead = match report.ends_lost {
+/// obsolete files and returns their number.
+fn conclude(store: &Store, ends_lost: bool, dead: Vec<Arc<Segment>>) -> Result<u64> {
+    let dead = match ends_lost {
         // A segment that appears obsolete may contain the lost data.
         true => store.set_aside(dead).map(|()| Vec::new())?,
         false => dead,
@@ -408,13 +382,13 @@ fn conclude(store: &Store, report: &mut RecoveryReport, dead: Vec<Arc<Segment>>)
         external.record_synced(store.synced_group_commit())?;
         external.sync_position()?;
     }
-    if report.ends_lost {
+    if ends_lost {
         let (file, len) = {
             let ring = &store.inner.journal.lock().ring;
             (ring.file().clone(), ring.len())
         };
         format::reserve_journal(store.shared(), &*file, len)?;
     }
-    report.files_deleted = dead.len() as u64;
-    store.delete(dead)
+    let count = dead.len() as u64;
+    store.delete(dead).map(|()| count)
 }

@@ -1,10 +1,10 @@
 //! Finds the journal, checks that it matches the checkpoint table, and reads its group commits.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::decisions::{JournalLoss, JournalState};
 use super::format::{Identity, JOURNAL, JournalFormat, reserve_journal};
-use super::{RecoveryReport, open_file};
+use super::open_file;
 use crate::bugs::Bug;
 use crate::disk::{DiskFile, OpenMode};
 use crate::error::{Error, Result};
@@ -19,6 +19,13 @@ use crate::store::external::{
 pub(super) enum FoundJournal {
     Internal(Option<Arc<dyn DiskFile>>),
     External(Candidate),
+}
+
+pub(super) struct ReadJournal {
+    pub(super) ring: Ring,
+    pub(super) scan: Scan,
+    pub(super) external: Option<ExternalJournal>,
+    pub(super) has_loss: bool,
 }
 
 impl FoundJournal {
@@ -49,9 +56,9 @@ impl FoundJournal {
         mut self,
         shared: &Shared,
         table: &Table,
-        tables: usize,
-        report: &mut RecoveryReport,
-    ) -> Result<(Ring, Scan, Option<ExternalJournal>)> {
+        (tables, is_needed): (usize, bool),
+        damage: &mut Vec<String>,
+    ) -> Result<ReadJournal> {
         // The label's position starts over, because an accepted loss may lower it.
         let mut label = Label::unused(table.directory, table.generation);
         let mut position = None;
@@ -72,55 +79,67 @@ impl FoundJournal {
         let file = self
             .ring_file()
             .map_or_else(|| open_file(shared, &path, OpenMode::CreateOrOpen), Ok)?;
-        let (ring, scan) = scan(shared, file, path, table, report)?;
+        let is_truncated =
+            file.len().map_err(Error::io("reading the journal"))? < table.journal_bytes;
+        // A needed journal stays short until the loss is checkpointed, so that another restart also
+        // detects the loss.
+        if is_truncated && !is_needed {
+            reserve_journal(shared, &*file, table.journal_bytes)?;
+        }
+        let (ring, scan) = scan(shared, file, table)?;
+        let expected = position.map_or(scan.seq, |position| position.seq);
+        let state = JournalState {
+            is_needed,
+            is_table_rebuilt: tables == 0,
+            is_truncated,
+            is_unreadable: scan.is_unreadable,
+            is_damaged: scan.damaged.is_some(),
+            is_behind: mismatch.is_some() || expected > scan.seq,
+        };
+        let losses = state.decide();
+        for loss in losses {
+            damage.push(match loss {
+                JournalLoss::Truncated => "the journal is missing or truncated".to_owned(),
+                JournalLoss::Unreadable => {
+                    shared.give_up(path.display().to_string())?;
+                    format!("{} cannot be read", path.display())
+                }
+                JournalLoss::Damaged => {
+                    let reason = scan.damaged.as_ref().map(|(_, reason)| reason.to_string());
+                    format!("the journal is damaged: {}", reason.unwrap_or_default())
+                }
+                JournalLoss::Outdated => {
+                    if let FoundJournal::External(candidate) = &self {
+                        candidate.accept(shared, Mismatch::Outdated)?;
+                    }
+                    format!("the journal {}", Mismatch::Outdated)
+                }
+            });
+        }
+        let mut read = ReadJournal {
+            ring,
+            scan,
+            external: None,
+            has_loss: !losses.is_empty(),
+        };
         let FoundJournal::External(candidate) = self else {
-            return Ok((ring, scan, None));
+            return Ok(read);
         };
         if position.is_none() {
-            report
-                .damage
-                .push("the journal's position file is missing or damaged; rewriting it".into());
-        }
-        let is_needed = !table.clean || report.table_lost;
-        let expected = position.map_or(scan.seq, |position| position.seq);
-        if is_needed && !report.ends_lost && (mismatch.is_some() || expected > scan.seq) {
-            candidate.accept(shared, Mismatch::Outdated)?;
-            report
-                .damage
-                .push(format!("the journal {}", Mismatch::Outdated));
-            report.ends_lost = true;
+            damage.push("the journal's position file is missing or damaged; rewriting it".into());
         }
         if mismatch == Some(Mismatch::Outdated) {
             // It stays outdated until a checkpoint has recorded the loss.
             label.generation = 0;
         }
         let external = candidate.adopt(shared, label, expected)?;
-        external.renew_token(shared, ring.writer())?;
-        Ok((ring, scan, Some(external)))
+        external.renew_token(shared, read.ring.writer())?;
+        read.external = Some(external);
+        Ok(read)
     }
 }
 
-fn scan(
-    shared: &Shared,
-    file: Arc<dyn DiskFile>,
-    path: PathBuf,
-    table: &Table,
-    report: &mut RecoveryReport,
-) -> Result<(Ring, Scan)> {
-    // Nothing follows the checkpoint table of a clean shutdown.
-    let is_needed = !table.clean || report.table_lost;
-    if file.len().map_err(Error::io("reading the journal"))? < table.journal_bytes {
-        if is_needed {
-            // Do not restore the journal's length until the loss is checkpointed, so that another
-            // restart also detects the loss.
-            report
-                .damage
-                .push("the journal is missing or truncated".into());
-            report.ends_lost = true;
-        } else {
-            reserve_journal(shared, &*file, table.journal_bytes)?;
-        }
-    }
+fn scan(shared: &Shared, file: Arc<dyn DiskFile>, table: &Table) -> Result<(Ring, Scan)> {
     let ring = Ring::new(file, table.journal_bytes, table.journal_from);
     ring.writer().sync()?;
     let options = ScanOptions {
@@ -129,18 +148,5 @@ fn scan(
         from_cache: shared.has_bug(Bug::TrustCache),
     };
     let scan = ring.scan(table.journal_from, table.journal_seq, table.boot, options)?;
-    if scan.is_unreadable && is_needed {
-        shared.give_up(path.display().to_string())?;
-        report
-            .damage
-            .push(format!("{} cannot be read", path.display()));
-        report.ends_lost = true;
-    } else if let Some((_, reason)) = &scan.damaged {
-        // The lost group commits may have affected any log.
-        report
-            .damage
-            .push(format!("the journal is damaged: {reason}"));
-        report.ends_lost = true;
-    }
     Ok((ring, scan))
 }

@@ -251,7 +251,7 @@ impl<'a> Replay<'a> {
     }
 
     /// Builds the logs and lists the files that belong to none of them.
-    pub(crate) fn finish(self, report: &mut RecoveryReport) -> Result<Recovered> {
+    pub(crate) fn finish(self, ends_lost: bool, report: &mut RecoveryReport) -> Result<Recovered> {
         let Replay {
             shared,
             listing,
@@ -266,8 +266,8 @@ impl<'a> Replay<'a> {
         let mut live = BTreeMap::new();
         for replayed in replicas.into_values() {
             let spec = replayed.row.spec;
-            let mut parts = replayed.finish(shared, listing, clean, report)?;
-            if report.ends_lost {
+            let mut parts = replayed.finish(shared, listing, (clean, ends_lost), report)?;
+            if ends_lost {
                 // A sole replica may accept the recovered log and continue.
                 match shared.options.alone {
                     true => parts.unverified.get_or_insert_with(lost_tail_reason),
@@ -335,7 +335,7 @@ impl<'a> ReplicaReplay<'a> {
         mut self,
         shared: &Arc<Shared>,
         listing: &Listing,
-        clean: bool,
+        (clean, ends_lost): (bool, bool),
         report: &mut RecoveryReport,
     ) -> Result<LogParts> {
         let producers = Producers::decode(&mut Reader::new(&self.row.producers))
@@ -358,10 +358,18 @@ impl<'a> ReplicaReplay<'a> {
         if shared.has_bug(Bug::ForgetMembership) {
             self.row.membership = Membership::default();
         }
-        let open = open_file(&links, &segments).filter(|_| !report.ends_lost);
+        let open = open_file(&links, &segments).filter(|_| !ends_lost);
         let mut parts = if self.touched {
             report.logs_scanned += 1;
-            let outcome = walk::walk(shared, &self.row, &links, &segments, &self.durable, report)?;
+            let outcome = walk::walk(
+                shared,
+                &self.row,
+                &links,
+                &segments,
+                &self.durable,
+                ends_lost,
+                report,
+            )?;
             self.walked(shared, outcome, segments, producers)
         } else {
             self.untouched(segments, producers, clean)

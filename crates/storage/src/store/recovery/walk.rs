@@ -81,6 +81,7 @@ struct Walker<'a> {
     links: &'a [Link],
     segments: &'a [Arc<Segment>],
     durable: &'a BTreeMap<FileId, Ranges>,
+    ends_lost: bool,
     report: &'a mut RecoveryReport,
     /// Index into `links`.
     at: usize,
@@ -101,6 +102,7 @@ pub(crate) fn walk(
     links: &[Link],
     segments: &[Arc<Segment>],
     durable: &BTreeMap<FileId, Ranges>,
+    ends_lost: bool,
     report: &mut RecoveryReport,
 ) -> Result<Outcome> {
     let position = row.committed;
@@ -113,6 +115,7 @@ pub(crate) fn walk(
         links,
         segments,
         durable,
+        ends_lost,
         report,
         at: found.unwrap_or(0),
         pos: if found.is_some() {
@@ -202,7 +205,7 @@ impl Walker<'_> {
                     self.report.bytes_scanned += header.frame_len();
                     self.accept(segment, &header, self.pos, effects);
                 }
-                Err(_) if self.report.ends_lost && self.is_end(scan)? => return Ok(false),
+                Err(_) if self.ends_lost && self.is_end(scan)? => return Ok(false),
                 // Only part of the frame is durable, so it was never acknowledged.
                 Err(FrameFault::Short) => return Ok(false),
                 Err(_) if self.shared.has_bug(Bug::CountUnsynced) => return Ok(false),
@@ -243,7 +246,7 @@ impl Walker<'_> {
             self.pos,
             FrameFault::Unreadable
         );
-        if self.report.ends_lost {
+        if self.ends_lost {
             self.report.damage.push(reason.clone());
         }
         self.await_repair(reason);
