@@ -8,7 +8,7 @@
 use timberline_tier::Horizon;
 
 use super::cuts::save_timeout;
-use super::restore::plan::{is_replayed, saved_config};
+use super::restore::command::{is_replayed, saved_config};
 use crate::backup::Backup;
 use crate::backup::{Needed, point_id};
 use crate::replication::partition::{Partition, TopicHandle};

@@ -1,11 +1,14 @@
 //! Restores clusters and topics from restore points.
 //!
-//! One metadata command creates the topics (`plan`) from a point (`source`), with some `differences`.
+//! One metadata command (`command`) creates the topics from a point (`source`), with some `differences`.
+//! `plan` prepares and commits it, for each `kind` of restore.
 //! Each leader then completes its log (`load`),
 //! and `tiering` copies the uploaded objects. All progress is in the logs, so a restore
 //! continues after any failure. This module collects the progress and records its end.
 
+pub(super) mod command;
 mod differences;
+mod kind;
 mod load;
 pub(crate) mod plan;
 pub(crate) mod positions;
