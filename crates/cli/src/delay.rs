@@ -1,6 +1,5 @@
 //! `timberline delay`.
 
-use std::io::Write;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
@@ -156,45 +155,6 @@ async fn set_paused(admin: &Admin, topic: &str, is_paused: bool) -> Result<Strin
             }
         }
     }
-}
-
-/// Warns if topics that are about to be deleted have scheduled records.
-pub(crate) async fn warn_of_waiting_records(admin: &Admin, topics: &[String]) {
-    /// An unavailable leader must not hold up the deletion.
-    const TIMEOUT: Duration = Duration::from_secs(4);
-    let search = async {
-        for topic in topics {
-            let Ok(status) = admin.describe_delays(topic, 0).await else {
-                continue;
-            };
-            for other in status
-                .other_delay_topics
-                .iter()
-                .filter(|name| !topics.contains(name))
-            {
-                let _ = writeln!(
-                    std::io::stderr(),
-                    "warning: any records that wait in the paused {other} for {topic} stay"
-                );
-            }
-            if waiting(&status) != Some(0)
-                && let Some(source) = status.delay_topic
-            {
-                let effect = if topics.contains(&source.name) {
-                    "are never delivered"
-                } else {
-                    "stay, and go to the next topic with that name"
-                };
-                let _ = writeln!(
-                    std::io::stderr(),
-                    "warning: the records that wait in {} for {} {effect}",
-                    source.name,
-                    source.target
-                );
-            }
-        }
-    };
-    let _ = tokio::time::timeout(TIMEOUT, search).await;
 }
 
 fn waiting(status: &DelayStatus) -> Option<i64> {

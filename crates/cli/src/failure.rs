@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use timberline_client::{Error as ClientError, Reason, TLS_FAILED, TLS_ONLY};
+use timberline_client::{Error as ClientError, ErrorCause, Reason, TransportCause};
 use timberline_workload::Error as WorkloadError;
 
 /// Exit code: the command failed.
@@ -243,7 +243,7 @@ impl From<ClientError> for Failure {
                 }
                 // The message has its own remedy.
                 if api.reason == Some(Reason::NotSupported)
-                    && api.message.contains("`timberline registry enable")
+                    && api.has_cause(ErrorCause::RegistryDisabled)
                 {
                     failure = failure.next("See docs/schema-registry.md.");
                 }
@@ -251,16 +251,12 @@ impl From<ClientError> for Failure {
             }
             ClientError::Transport { address, message } => {
                 let failure = Failure::failed(format!("cannot reach {address}: {message}"));
-                if message.contains("does not serve clients") {
-                    return failure.reason(WRONG_PORT);
+                match error.transport_causes().iter().min() {
+                    Some(TransportCause::WrongListener) => failure.reason(WRONG_PORT),
+                    Some(TransportCause::TlsRequired) => failure.next(USE_TLS).reason(TLS_REFUSED),
+                    Some(TransportCause::TlsFailed) => failure.reason(TLS_REFUSED),
+                    _ => failure.reason(UNREACHABLE),
                 }
-                if message.contains(TLS_ONLY) {
-                    return failure.next(USE_TLS).reason(TLS_REFUSED);
-                }
-                failure.reason(match message.contains(TLS_FAILED) {
-                    true => TLS_REFUSED,
-                    false => UNREACHABLE,
-                })
             }
             ClientError::Timeout {
                 what: description,

@@ -161,10 +161,9 @@ async fn verify(mirror: &mut Mirror, format: Format) -> Result<(), Failure> {
             .concat()
             .join("\n")
     })?;
-    let is_unknown = |line: &String| line.contains("could not be compared: ");
     match result.differences.is_empty() {
         true => Ok(()),
-        false if result.differences.iter().all(is_unknown) => Err(Failure::unhealthy("a part of the copy could not be compared").next("Correct the causes above, and verify again.")),
+        false if result.uncompared == result.differences.len() => Err(Failure::unhealthy("a part of the copy could not be compared").next("Correct the causes above, and verify again.")),
         false => Err(Failure::unhealthy("the copy differs from the source").next("Stop the source's clients and run the mirror again. Then correct group offsets with `timberline group seek` or `queue reset`, and start offsets with `timberline topic trim`. Leave the offsets of consumers that have already moved, or they repeat records. If records still differ, delete the topic in the target and copy it again, but not after producers or delayed deliveries have started there.")),
     }
 }

@@ -176,6 +176,10 @@ pub(crate) fn shell_word(name: &str) -> String {
     shlex::try_quote(name).unwrap_or_default().into_owned()
 }
 
+pub(crate) fn warn(message: &str) {
+    let _ = writeln!(std::io::stderr(), "warning: {}", printable(message));
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

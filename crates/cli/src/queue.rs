@@ -13,7 +13,6 @@ mod show;
 mod work;
 
 use std::collections::BTreeSet;
-use std::io::Write;
 
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
@@ -23,7 +22,6 @@ use timberline_client::{
 };
 
 pub(crate) use self::command::supervise;
-pub(crate) use self::settings::{warn_of_dead_letter_topics, warn_of_ordered_queues};
 use crate::backup::positions;
 use crate::complete::{queues, topics};
 use crate::confirm::confirm_for;
@@ -31,6 +29,7 @@ use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::group::print_reset;
 use crate::output::print;
+use crate::output::warn;
 use crate::values::{From, parse_from, parse_point};
 
 /// Create, work on and inspect job queues (Kafka's share groups).
@@ -149,14 +148,6 @@ fn failure(error: Error) -> Failure {
         _ => return error.into(),
     };
     Failure::from(error).next(next)
-}
-
-fn warn(message: &str) {
-    let _ = writeln!(
-        std::io::stderr(),
-        "warning: {}",
-        crate::output::printable(message)
-    );
 }
 
 /// The given topics, or else those that the queue has read.

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use timberline_client::{
-    Admin, ConfigChange, ConfigEntry, ConfigSource, NewTopic, Reason, TopicInfo, TrimTarget,
+    Admin, ConfigChange, NewTopic, Reason, TopicChange, TopicInfo, TopicPreview, TrimTarget,
 };
 
 use self::batch::{Report, confirm_all, for_each};
@@ -19,7 +19,7 @@ use self::show::{config_table, config_value, description_table, description_valu
 use crate::backup::restore;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, print};
+use crate::output::{columns, print, warn};
 use crate::selection::{Topics, distinct, matcher};
 use crate::values::{count, parse_pair};
 use crate::waiting::transaction_note;
@@ -341,8 +341,10 @@ async fn config(args: ConfigArgs) -> Result<(), Failure> {
                 true => admin.describe_config(name).await?,
                 false => admin.alter_config(name, &changes, args.dry_run).await?,
             };
-            if args.dry_run {
-                entries = predicted(admin.describe_config(name).await?, &changes);
+            if args.dry_run && !changes.is_empty() {
+                entries = preview(&admin, name, TopicChange::Configure(&changes))
+                    .await?
+                    .config;
             }
             let planned = |change: &ConfigChange| match &change.value {
                 Some(value) => format!("would set {}={value}\n", change.key),
@@ -358,33 +360,15 @@ async fn config(args: ConfigArgs) -> Result<(), Failure> {
     .await
 }
 
-/// A configuration as it would be after the changes.
-fn predicted(mut entries: Vec<ConfigEntry>, changes: &[ConfigChange]) -> Vec<ConfigEntry> {
-    for ConfigChange { key, value } in changes {
-        let source = if value.is_some() {
-            ConfigSource::Topic
-        } else {
-            ConfigSource::Default
-        };
-        match (
-            entries.iter_mut().find(|entry| entry.key == *key),
-            value.clone(),
-        ) {
-            (Some(entry), value) => {
-                (entry.value, entry.source) =
-                    (value.unwrap_or_else(|| entry.default_value.clone()), source)
-            }
-            (None, Some(value)) => entries.push(ConfigEntry {
-                key: key.clone(),
-                value,
-                source,
-                default_value: String::new(),
-                documentation: String::new(),
-            }),
-            (None, None) => {}
-        }
-    }
-    entries
+/// Prints the warnings about a change.
+async fn preview(
+    admin: &Admin,
+    topic: &str,
+    change: TopicChange<'_>,
+) -> Result<TopicPreview, Failure> {
+    let preview = admin.preview_topic_change(topic, change).await?;
+    preview.warnings.iter().for_each(|message| warn(message));
+    Ok(preview)
 }
 
 async fn add_partitions(args: AddPartitionsArgs) -> Result<(), Failure> {
@@ -396,7 +380,8 @@ async fn add_partitions(args: AddPartitionsArgs) -> Result<(), Failure> {
         args.common.output,
         async |name| {
             let info = admin.add_partitions(name, args.total, args.dry_run).await?;
-            crate::queue::warn_of_ordered_queues(&admin, name).await;
+            // The change has succeeded, even if its warnings are unavailable.
+            let _ = preview(&admin, name, TopicChange::AddPartitions).await;
             let has = if args.dry_run { "would have" } else { "has" };
             let text = format!("{name} {has} {}\n", count(args.total, "partition"));
             let mut value = topic_value(&if args.dry_run {
@@ -512,21 +497,28 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
         true => args.topics.find(&admin).await?,
         false => args.topics.resolve(&admin).await?,
     };
-    let delete = async |name: &str, dry_run| match admin.delete_topic(name, dry_run).await {
+    let exists = |deleted: Result<(), timberline_client::Error>| match deleted {
         Err(error) if args.if_exists && error.reason() == Some(Reason::UnknownTopic) => Ok(false),
-        deleted => deleted.map(|_| true),
+        deleted => deleted.map(|()| true),
     };
     // Check that all topics can be deleted before prompting.
     let mut existing = Vec::new();
     for name in &names {
-        if delete(name, true).await? {
+        if exists(admin.delete_topic(name, true).await.map(drop))? {
             existing.push(name.clone());
         }
     }
-    if args.dry_run || !args.yes {
-        crate::queue::warn_of_dead_letter_topics(&admin, &existing).await;
-        crate::delay::warn_of_waiting_records(&admin, &existing).await;
+    let mut previews = BTreeMap::new();
+    for name in existing.iter().filter(|_| args.dry_run || !args.yes) {
+        previews.insert(
+            name.as_str(),
+            preview(&admin, name, TopicChange::Delete(&existing)).await?,
+        );
     }
+    let delete = async |name: &str| match previews.get(name) {
+        Some(preview) => admin.delete_previewed_topic(name, preview).await,
+        None => admin.delete_topic(name, false).await.map(drop),
+    };
     if !args.dry_run && !args.yes {
         let action = match existing.len() {
             1 => "delete it and all its records",
@@ -540,7 +532,7 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
         args.common.output,
         async |name| {
             let existed = existing.iter().any(|known| known == name)
-                && (args.dry_run || delete(name, false).await?);
+                && (args.dry_run || exists(delete(name).await)?);
             let text = match (existed, args.dry_run) {
                 (false, _) => format!("{name} does not exist\n"),
                 (true, true) => format!("would delete {name}\n"),

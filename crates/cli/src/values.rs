@@ -141,13 +141,12 @@ pub(crate) fn parse_from(text: &str) -> Result<From, String> {
             .map(From::Offset)
             .map_err(|_| format!("offset {text} is too large"));
     }
-    parse_time(text, SystemTime::now()).map(From::Time)
+    parse_time(text, SystemTime::now(), "beginning, end, an offset, or ").map(From::Time)
 }
 
 /// Parses a TIME into milliseconds since the Unix epoch.
 pub(crate) fn parse_instant(text: &str) -> Result<i64, String> {
-    let time = parse_time(text, SystemTime::now());
-    time.map_err(|error| error.replace("beginning, end, an offset, or ", ""))
+    parse_time(text, SystemTime::now(), "")
 }
 
 /// Parses the number of a restore point, or a TIME.
@@ -160,16 +159,15 @@ pub(crate) fn parse_point(text: &str) -> Result<PointChoice, String> {
             choice.number = Some(number);
             return Ok(choice);
         }
-        Ok(_) => parse_time(&format!("@{text}"), SystemTime::now()),
-        Err(_) => parse_time(text, SystemTime::now()),
+        Ok(_) => &format!("@{text}"),
+        Err(_) => text,
     };
-    let explain = |error: String| error.replace("beginning, end, an offset,", "a point's number");
-    choice.at_ms = Some(time.map_err(explain)?);
+    choice.at_ms = Some(parse_time(time, SystemTime::now(), "a point's number or ")?);
     Ok(choice)
 }
 
-/// Parses a TIME argument into milliseconds since the Unix epoch.
-fn parse_time(text: &str, now: SystemTime) -> Result<i64, String> {
+/// Parses a TIME argument into milliseconds since the Unix epoch. An error names the `alternatives`.
+fn parse_time(text: &str, now: SystemTime, alternatives: &str) -> Result<i64, String> {
     if let Some(number) = text.strip_prefix('@') {
         return parse_unix(number).ok_or_else(|| {
             format!("`{text}`: @ must be followed by milliseconds since 1970, or by seconds in ten digits or with the unit s")
@@ -190,7 +188,7 @@ fn parse_time(text: &str, now: SystemTime) -> Result<i64, String> {
     }
     parse_rfc3339(text).ok_or_else(|| {
         format!(
-            "`{text}` is not beginning, end, an offset, or a time: RFC 3339 with a zone (2026-11-23T12:00:00Z, 2026-11-23T13:00:00+01:00), @UNIX_TIME, or a relative time (-15m)"
+            "`{text}` is not {alternatives}a time: RFC 3339 with a zone (2026-11-23T12:00:00Z, 2026-11-23T13:00:00+01:00), @UNIX_TIME, or a relative time (-15m)"
         )
     })
 }
@@ -391,11 +389,11 @@ mod tests {
 
     #[test]
     fn relative_time_counts_from_now() {
-        parse_time("-15M", SystemTime::now()).unwrap_err();
-        parse_time("-15months", SystemTime::now()).unwrap();
+        parse_time("-15M", SystemTime::now(), "").unwrap_err();
+        parse_time("-15months", SystemTime::now(), "").unwrap();
         let now = UNIX_EPOCH + Duration::from_secs(10_000);
-        assert_eq!(parse_time("-15m", now), Ok(9_100_000));
-        assert_eq!(parse_time("-1h30m", now), Ok(4_600_000));
+        assert_eq!(parse_time("-15m", now, ""), Ok(9_100_000));
+        assert_eq!(parse_time("-1h30m", now, ""), Ok(4_600_000));
     }
 
     #[test]

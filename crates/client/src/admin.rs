@@ -8,6 +8,7 @@ pub(crate) mod explain;
 pub(crate) mod groups;
 pub(crate) mod health;
 pub(crate) mod logs;
+pub(crate) mod procedures;
 pub(crate) mod queue_records;
 pub(crate) mod queues;
 pub(crate) mod redrive;
@@ -124,6 +125,7 @@ impl Admin {
                 request_id: request_id(),
                 topic: Some(by_name(topic)),
                 validate_only,
+                precondition: String::new(),
             };
             let response = self
                 .client
@@ -415,6 +417,7 @@ impl Admin {
                 topic: Some(by_name(topic)),
                 changes: changes.iter().map(change).collect(),
                 validate_only,
+                precondition: String::new(),
             };
             let response = self
                 .client

@@ -13,11 +13,10 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
-use timberline_tls::TLS_FAILED;
 
 use crate::backoff::Backoff;
 use crate::connection::Connection;
-use crate::error::{Error, Result};
+use crate::error::{Error, NOT_A_CLIENT_LISTENER, Result, TransportCause};
 use crate::ids::{by_name, unknown_partition};
 use crate::metadata::{MetadataCache, TopicView};
 use crate::options::{ClientOptions, Isolation};
@@ -57,9 +56,6 @@ const LIVE_BROKER_TIMEOUT: Duration = Duration::from_secs(5);
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(300);
 /// How long an address stays at the end of the connection order after a failure.
 const FAILED_ADDRESS_PENALTY: Duration = Duration::from_secs(5);
-/// Error message for an address that is not a client listener.
-const NOT_A_CLIENT_LISTENER: &str =
-    "this listener does not serve clients; is it the address of listen.grpc?";
 /// The maps of addresses and connections are cleared when they reach this size.
 const ADDRESSES_MAX: usize = 1024;
 
@@ -94,8 +90,11 @@ impl Client {
             };
             let pause = backoff.next_delay();
             // Retrying cannot fix a wrong listener or a TLS failure.
-            let is_misconfigured = matches!(&error, Error::Transport { message, .. }
-                if message == NOT_A_CLIENT_LISTENER || message.split("; ").all(|item| item.starts_with(TLS_FAILED)));
+            let is_misconfigured = error
+                .transport_causes()
+                .iter()
+                .max()
+                .is_some_and(|cause| *cause < TransportCause::Unreachable);
             let is_unclustered =
                 !options.awaits_cluster && error.reason() == Some(Reason::NoCluster);
             if !error.is_retriable()

@@ -203,7 +203,46 @@ pub enum Error {
     },
 }
 
+/// Error message for an address that is not a client listener.
+pub(crate) const NOT_A_CLIENT_LISTENER: &str =
+    "this listener does not serve clients; is it the address of listen.grpc?";
+
+/// Why a connection has failed, from the most specific cause to the least.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum TransportCause {
+    /// The address is that of another listener or program.
+    WrongListener,
+    /// The listener accepts no plaintext connections.
+    TlsRequired,
+    /// The TLS handshake has failed.
+    TlsFailed,
+    /// Any other cause, which may pass.
+    Unreachable,
+}
+
 impl Error {
+    /// The causes of an [`Error::Transport`], which may concern several addresses. Empty for other errors.
+    pub fn transport_causes(&self) -> Vec<TransportCause> {
+        // The released variant cannot gain a field, so its message is built from these constants.
+        let cause = |part: &str| match part {
+            _ if part.contains(timberline_tls::TLS_ONLY) => TransportCause::TlsRequired,
+            _ if part.contains(TLS_FAILED) => TransportCause::TlsFailed,
+            _ => TransportCause::Unreachable,
+        };
+        let Error::Transport { message, .. } = self else {
+            return Vec::new();
+        };
+        let others = message
+            .split(NOT_A_CLIENT_LISTENER)
+            .flat_map(|rest| rest.split("; "))
+            .filter(|part| !part.is_empty());
+        let wrong_listeners = message
+            .matches(NOT_A_CLIENT_LISTENER)
+            .map(|_| TransportCause::WrongListener);
+        wrong_listeners.chain(others.map(cause)).collect()
+    }
+
     /// The broker's reason, if the broker gave one.
     pub fn reason(&self) -> Option<Reason> {
         match self {

@@ -30,6 +30,7 @@
 //! an option. Every async function documents its cancel safety: the effect of dropping its future
 //! before completion.
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod admin;
 mod backoff;
@@ -78,6 +79,7 @@ pub use admin::health::{
     ClusterHealth, CopyProgress, HealthProblem, RepairOutlook, TaskState, TaskStatus,
 };
 pub use admin::logs::COMPACTION_LEVEL;
+pub use admin::procedures::{NewQueue, QueueSettings, QueueSetup, TopicChange, TopicPreview};
 pub use admin::queue_records::{RecordAction, RecordFilter, RecordState, UnfinishedRecord};
 pub use admin::queues::{
     DEAD_LETTER_TOPIC, QUEUE_OPERATIONS_LEVEL, QUEUES_LEVEL, QueueDescription, QueueList,
@@ -97,7 +99,7 @@ pub use admin::transactions::{TransactionList, TransactionPhase, TransactionSumm
 pub use admin::{Admin, TopicStorage, TrimTarget};
 pub use client::Client;
 pub use consumer::{BatchRecord, ConsumedRecord, Consumer, Outage, Position, RecordBatch};
-pub use error::{Error, Result};
+pub use error::{Error, Result, TransportCause};
 pub use group::{
     AssignedPartition, Assignor, Committer, GroupConsumer, GroupOptions, ListenerFuture,
     MemberState, OffsetCommit, PendingCommit, RebalanceListener, Revocation, TopicPartition,
@@ -115,6 +117,7 @@ pub use producer::{
     ProducerRecord, RecordMetadata, TraceSource, TrySendError,
 };
 pub use queue::{QueueConsumer, QueueOptions, QueueRecord};
+pub use timberline_proto::causes::Cause as ErrorCause;
 pub use timberline_proto::error::{ApiError, Reason};
 pub use timberline_proto::internal_topics::is_internal as is_internal_topic;
 pub use timberline_record::{NoTraceParent, TraceParent};

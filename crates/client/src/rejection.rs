@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
-use timberline_tls::{Outgoing, TLS_FAILED, TLS_ONLY, asks_for_tls};
+use timberline_tls::{HandshakeError, Outgoing, TLS_ONLY, asks_for_tls};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Number of bytes of the peer's response to inspect after a failed write.
@@ -63,9 +63,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RejectionDetector<S> {
         let before = buffer.filled().len();
         let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
         if let Err(error) = read {
-            let reason = error.to_string();
-            return Poll::Ready(Err(match reason.starts_with(TLS_FAILED) {
-                true => self.rejection.record(&reason),
+            return Poll::Ready(Err(match HandshakeError::of(&error).is_some() {
+                true => self.rejection.record(&error.to_string()),
                 false => error,
             }));
         }

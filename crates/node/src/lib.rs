@@ -28,6 +28,7 @@
 //! Client protocols and web pages belong to `broker`, file formats and syncing to `storage`, and
 //! the rules for topics, replicas and groups to `state`.
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod access;
 mod backup;
@@ -69,7 +70,7 @@ pub use exporter::MetricsPage;
 pub use node::canary::CanaryTopic;
 pub use node::debug::{LogTail, config as shown_config, log as newest_log};
 pub use node::{DISK_IS_FULL, Node};
-pub use queues::leader::{COPY_PROBLEM as DEAD_LETTER_PROBLEM, Commit as QueueCommit};
+pub use queues::leader::Commit as QueueCommit;
 pub use registry::Encoder as SchemaEncoder;
 pub use replication::ack::{AckSink, BatchAck};
 pub use replication::live::Liveness;

@@ -6,6 +6,7 @@
 //! and replication formats independent of the API.
 #![forbid(unsafe_code)]
 
+pub mod causes;
 pub mod codec;
 pub mod detail;
 pub mod error;
@@ -13,6 +14,7 @@ pub mod health;
 pub mod internal_topics;
 pub mod levels;
 pub mod pieces;
+pub mod procedures;
 mod unary;
 
 pub use packages::internal::v1 as internal;

@@ -128,6 +128,16 @@ impl SegmentList {
         ranges
     }
 
+    /// The quarantined offsets that the disk has failed to read, and that may be intact.
+    pub fn unreadable(&self) -> Vec<Range<i64>> {
+        let files = self.read();
+        let damage = files.iter().flat_map(|file| file.damage());
+        damage
+            .filter(|range| range.is_read_error)
+            .map(|range| range.offsets.0..range.offsets.1)
+            .collect()
+    }
+
     /// Checks that the damaged records at `offset` may be given up for good.
     ///
     /// # Errors

@@ -15,6 +15,8 @@ pub struct Damage {
     pub offsets: Range<i64>,
     /// Whether the object is a root or page.
     pub is_manifest: bool,
+    /// See [`Flaw::is_corrupt`](crate::Flaw::is_corrupt).
+    pub is_corrupt: bool,
     /// The check that failed.
     pub what: String,
 }
@@ -22,7 +24,7 @@ pub struct Damage {
 impl Damage {
     /// The damage that an error describes. A manifest's damage affects all `uploaded` offsets.
     pub(crate) fn of(error: &Error, uploaded: Range<i64>) -> Option<Damage> {
-        let (offsets, is_manifest, what) = match error {
+        let (offsets, is_manifest, flaw) = match error {
             Error::BadManifest(what) => (uploaded, true, what.clone()),
             Error::Damaged { from, to, what } => (*from..*to, false, what.clone()),
             _ => return None,
@@ -30,7 +32,8 @@ impl Damage {
         Some(Damage {
             offsets,
             is_manifest,
-            what,
+            is_corrupt: flaw.is_corrupt,
+            what: flaw.what,
         })
     }
 }
@@ -88,7 +91,7 @@ mod tests {
     use super::*;
 
     fn add(known: &mut KnownDamage, offsets: Range<i64>) -> bool {
-        let error = Error::BadObject(String::new()).at_offsets(offsets.start, offsets.end);
+        let error = Error::BadObject(String::new().into()).at_offsets(offsets.start, offsets.end);
         known.add(Damage::of(&error, 0..0).unwrap())
     }
 

@@ -11,10 +11,10 @@ pub enum Error {
     Unavailable(String),
     /// The store responded, but the object is missing or does not have the expected content.
     #[error("{0}")]
-    BadObject(String),
+    BadObject(Flaw),
     /// A root or page is missing or corrupt. The partition's leader rebuilds it.
     #[error("the manifest must be rebuilt: {0}")]
-    BadManifest(String),
+    BadManifest(Flaw),
     /// There is no such restore point, or it is not clear which one is meant.
     #[error("{0}")]
     NoPoint(String),
@@ -26,11 +26,31 @@ pub enum Error {
         /// The first offset after the damage.
         to: i64,
         /// The check that failed.
-        what: String,
+        what: Flaw,
     },
     /// An error of the local log.
     #[error(transparent)]
     Local(Arc<timberline_storage::Error>),
+}
+
+/// What is wrong with an object.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{what}")]
+#[non_exhaustive]
+pub struct Flaw {
+    /// The check that failed.
+    pub what: String,
+    /// Whether the object has other bytes than expected, which a listing does not show.
+    pub is_corrupt: bool,
+}
+
+impl From<String> for Flaw {
+    fn from(what: String) -> Flaw {
+        Flaw {
+            what,
+            is_corrupt: false,
+        }
+    }
 }
 
 impl From<timberline_storage::Error> for Error {

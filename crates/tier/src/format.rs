@@ -10,14 +10,12 @@ use prost::Message;
 use timberline_record::crc32c;
 use timberline_storage::{FRAME_HEADER_LEN, FrameHeader, ObjectId};
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Flaw, Result};
 
 /// The size of a trailer: message length, version, magic bytes and checksum.
 pub(crate) const TRAILER_LEN: usize = 20;
 /// Longest tail that is read or written, in bytes.
 pub(crate) const TAIL_LEN_MAX: usize = 64 << 20;
-/// Ends the description of an object that has other bytes than expected.
-pub(crate) const CORRUPT: &str = "is corrupt";
 /// Describes the damage in a gap.
 pub(crate) const LOST: &str = "no object has them";
 const MAGIC: &[u8; 8] = b"TBLTIERS";
@@ -152,7 +150,7 @@ impl Row {
 
     /// The error for reading a gap.
     pub(crate) fn lost_error(&self) -> Error {
-        Error::BadObject(LOST.to_owned()).at_offsets(self.first, self.next)
+        Error::BadObject(LOST.to_owned().into()).at_offsets(self.first, self.next)
     }
 
     /// The part of the row within `offsets`.
@@ -332,7 +330,10 @@ pub(crate) fn decode_tail<T: Message + Default>(name: &str, tail: &[u8], crc: u3
 }
 
 pub(crate) fn corrupt(name: &str) -> Error {
-    Error::BadObject(format!("{name} {CORRUPT}"))
+    Error::BadObject(Flaw {
+        what: format!("{name} is corrupt"),
+        is_corrupt: true,
+    })
 }
 
 /// Splits a verified block into frame headers and batches.

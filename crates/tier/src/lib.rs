@@ -21,6 +21,7 @@
 //! **Architecture invariant:** each object is verified by a checksum in its parent, starting at the
 //! pointer in the log.
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod backup;
 mod bucket;
@@ -41,7 +42,7 @@ pub use bucket::{Bucket, BucketOptions};
 pub use cache::{BlockCache, CacheStats};
 pub use claim::Claim;
 pub use damage::Damage;
-pub use error::{Error, OpenError, Result};
+pub use error::{Error, Flaw, OpenError, Result};
 pub use format::Origin;
 pub use history::{History, TimeLookup};
 pub use leader::{Horizon, Leader, Policy, Step};

@@ -17,7 +17,7 @@ use crate::bucket::{Bucket, Source};
 use crate::cache::{BlockCache, RUN_BLOCKS_MAX};
 use crate::damage::{Damage, KnownDamage};
 use crate::error::{Error, Result};
-use crate::format::{AbortedRow, CORRUPT, Kind, Origin, Row, frames};
+use crate::format::{AbortedRow, Kind, Origin, Row, frames};
 use crate::manifest::{Manifest, Objects, Segment};
 
 /// One call of [`Remote::verify`] ends after this many objects or downloaded bytes.
@@ -539,7 +539,7 @@ impl Remote {
                 }
                 let errors = self.objects.verify(&row, is_deep).await;
                 if errors.is_empty() {
-                    let is_checked = |damage: &Damage| is_deep || !damage.what.ends_with(CORRUPT);
+                    let is_checked = |damage: &Damage| is_deep || !damage.is_corrupt;
                     self.update_damage(|known| known.remove(&(row.first..row.next), is_checked));
                 }
                 for error in errors {

@@ -11,8 +11,37 @@ pub const TLS_ONLY: &str = "TLS: the server requires TLS, but this connection is
 /// The error message for a TLS connection to a plaintext listener.
 pub const TLS_ABSENT: &str = "TLS: the server does not use TLS";
 
+/// A failed handshake, as the content of an I/O error.
+#[derive(Debug, thiserror::Error)]
+#[error("{TLS_FAILED}{cause}")]
+pub struct HandshakeError {
+    cause: String,
+    /// Whether the server uses no TLS, or only an older version.
+    pub lacks_tls: bool,
+}
+
+impl HandshakeError {
+    /// `None` for any other error.
+    pub fn of(error: &io::Error) -> Option<&HandshakeError> {
+        error.get_ref()?.downcast_ref()
+    }
+}
+
 pub(crate) fn explained(error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{TLS_FAILED}{}", cause(error)))
+    use rustls::{AlertDescription, Error};
+
+    let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
+    let lacks_tls = matches!(
+        inner,
+        Some(Error::InvalidMessage(_) | Error::AlertReceived(AlertDescription::ProtocolVersion))
+    );
+    io::Error::new(
+        error.kind(),
+        HandshakeError {
+            cause: cause(error),
+            lacks_tls,
+        },
+    )
 }
 
 /// Adds an explanation to an error that occurs after the handshake. In TLS 1.3, the server's

@@ -20,7 +20,7 @@ mod outgoing;
 
 use std::path::PathBuf;
 
-pub use crate::explain::{TLS_ABSENT, TLS_FAILED, TLS_ONLY};
+pub use crate::explain::{HandshakeError, TLS_ABSENT, TLS_FAILED, TLS_ONLY};
 pub use broker::{BrokerFiles, BrokerTls, ClientAuth, Purpose};
 pub use client::ClientTls;
 pub use dial::{dial, dial_prepared, is_this_host, resolve};

@@ -43,6 +43,8 @@ def test_no_delay_counts_from_a_time_that_is_not_agreed(start):
     cluster.create_topic("fixed", 1, {"delivery.delay.ms": 100})
     cluster.with_delays("t")
     cluster.command("delay", "enable", "t", "--max-delay", "30m")
+    # Otherwise the leadership can return to a broker that still has the agreed time.
+    cluster.run("partition", "move", "fixed", 0, "--to", "3,1,2", "--wait")
     cluster.kill(2)
     restart_as_leader(cluster, "-1h", "fixed", "t", "t-delayed")
     cluster.post("t", {"value": "valid", "delay": "1m"}, status=503)

@@ -134,7 +134,7 @@ impl Store for FaultyStore {
         self.request().await?;
         let mut state = self.state();
         let object = state.objects.get(name).cloned();
-        let object = object.ok_or_else(|| Error::BadObject(format!("{name} is missing")))?;
+        let object = object.ok_or_else(|| Error::BadObject(format!("{name} is missing").into()))?;
         if state.doomed.iter().any(|doomed| doomed == name) {
             state.objects.remove(name);
         }

@@ -278,7 +278,7 @@ fn assigned(cluster: &Overview, all: &[TopicPartitions]) -> Vec<Assigned> {
     all
 }
 
-/// The diagnosis, with the same fields as `timberline group explain -o json`.
+/// The diagnosis, with the fields of `timberline group explain -o json`, and the remedies.
 pub(super) async fn explain(cluster: &Overview, id: &str) -> Value {
     let finding = |finding: GroupFinding| {
         let partitions = finding
@@ -292,6 +292,7 @@ pub(super) async fn explain(cluster: &Overview, id: &str) -> Value {
             "advice": finding.advice,
             "command": finding.command,
             "partitions": partitions.collect::<Value>(),
+            "remedies": finding.remedies().map(|remedy| remedy.as_str_name()).collect::<Value>(),
             "catch_up_ms": finding.catch_up_ms,
         })
     };

@@ -218,6 +218,8 @@ service! {
     list_queues(ListQueuesRequest) -> ListQueuesResponse;
     describe_queue(DescribeQueueRequest) -> DescribeQueueResponse;
     describe_queue_config(DescribeQueueConfigRequest) -> DescribeConfigResponse;
+    create_queue(CreateQueueRequest) -> QueueSetup;
+    configure_queue(ConfigureQueueRequest) -> QueueSetup;
     alter_queue_config(AlterQueueConfigRequest) -> AlterQueueConfigResponse;
     reset_queue(ResetQueueRequest) -> ResetOffsetsResponse;
     delete_queue(DeleteQueueRequest) -> DeleteQueueResponse;
@@ -249,6 +251,7 @@ service! {
     list_topics(ListTopicsRequest) -> ListTopicsResponse;
     describe_topic(DescribeTopicRequest) -> DescribeTopicResponse;
     describe_config(DescribeConfigRequest) -> DescribeConfigResponse;
+    preview_topic_change(PreviewTopicChangeRequest) -> TopicPreview;
     alter_config(AlterConfigRequest) -> AlterConfigResponse;
     cluster_info(ClusterInfoRequest) -> ClusterInfoResponse;
     move_partition(MovePartitionRequest) -> MovePartitionResponse;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use timberline_kafka::frame;
 use timberline_kafka::messages::api_versions;
 use timberline_node::{Caller, Node, Phase, Session, WarningSubject};
-use timberline_tls::{BrokerTls, Outgoing, TLS_ABSENT, TLS_FAILED, dial, is_this_host, resolve};
+use timberline_tls::{BrokerTls, HandshakeError, Outgoing, dial, is_this_host, resolve};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use uuid::Uuid;
 
@@ -18,10 +18,27 @@ use crate::config::BrokerConfig;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
-const OTHER_SERVER: &str = "another server responds at that address";
 const VERSION: i16 = 3;
-/// Prefix of the problem text for an unreachable address.
-const UNREACHABLE: &str = "no response at that address";
+
+#[derive(PartialEq)]
+enum Problem {
+    /// With the rest of the description.
+    Unreachable(String),
+    OtherServer,
+    SharedWith(i32),
+}
+
+impl std::fmt::Display for Problem {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Problem::Unreachable(detail) => {
+                write!(formatter, "no response at that address{detail}")
+            }
+            Problem::OtherServer => write!(formatter, "another server responds at that address"),
+            Problem::SharedWith(id) => write!(formatter, "broker {id} advertises the same address"),
+        }
+    }
+}
 
 /// Checks the address and logs any problem. Warns for as long as another server responds.
 pub(super) async fn check(
@@ -40,10 +57,11 @@ pub(super) async fn check(
     let must_respond =
         listener == ListenerName::Main || address.ip().is_loopback() || resolved.iter().any(is_own);
     let why = problem(&session, &listener, (address, &advertised), tls.as_deref()).await;
-    let Some(why) = why.filter(|why| must_respond || !why.starts_with(UNREACHABLE)) else {
+    let Some(why) = why.filter(|why| must_respond || !matches!(why, Problem::Unreachable(_)))
+    else {
         return;
     };
-    match why.starts_with(UNREACHABLE) {
+    match matches!(why, Problem::Unreachable(_)) {
         true => {
             tracing::warn!(address = advertised, %why, "this broker does not reach itself at the address advertised to Kafka clients, which can be normal behind NAT or a firewall. If clients cannot connect either, correct {advertise_key}, or {key}, which is {address}")
         }
@@ -57,7 +75,7 @@ pub(super) async fn check(
         ListenerName::Named(index, _) => WarningSubject::KafkaNamedRoute(index),
     };
     let (lifecycle, mut why) = (node.lifecycle(), Some(why));
-    while why.as_deref() == Some(OTHER_SERVER) {
+    while why == Some(Problem::OtherServer) {
         let warning = format!(
             "another server responds at {advertised}, which this broker advertises to Kafka clients; correct {advertise_key}"
         );
@@ -80,7 +98,7 @@ async fn problem(
     listener: &ListenerName,
     (bound, advertised): (SocketAddr, &str),
     tls: Option<&BrokerTls>,
-) -> Option<String> {
+) -> Option<Problem> {
     let (me, _) = session.local_broker();
     let brokers = session.brokers();
     let mut others = brokers
@@ -88,25 +106,28 @@ async fn problem(
         .filter(|(id, _)| **id != me && session.is_broker_live(**id));
     if let Some((id, _)) = others.find(|(_, broker)| listener.address(&broker.kafka) == advertised)
     {
-        return Some(format!("broker {id} advertises the same address"));
+        return Some(Problem::SharedWith(*id));
     }
     // A unique client ID identifies this connection among the broker's clients.
     let name = format!("address check {}", Uuid::new_v4());
     match tokio::time::timeout(TIMEOUT, reaches_self(session, advertised, &name, tls)).await {
         Ok(Ok(true)) => None,
-        Ok(Ok(false)) if may_be_mapped(session.config(), bound, advertised) => Some(format!(
-            "{UNREACHABLE} from a Kafka listener: seen from here, it is another port of this broker"
-        )),
-        Ok(Ok(false)) => Some(OTHER_SERVER.to_owned()),
+        Ok(Ok(false)) if may_be_mapped(session.config(), bound, advertised) => {
+            Some(Problem::Unreachable(
+                " from a Kafka listener: seen from here, it is another port of this broker"
+                    .to_owned(),
+            ))
+        }
+        Ok(Ok(false)) => Some(Problem::OtherServer),
         // A server is listening but cannot be identified.
-        Ok(Err(error)) if error.to_string().starts_with(TLS_FAILED) => {
+        Ok(Err(error)) if HandshakeError::of(&error).is_some() => {
             tracing::warn!(address = advertised, %error, "Kafka clients may refuse the certificate at the advertised address");
             None
         }
         // This host has run out of ephemeral ports.
         Ok(Err(error)) if error.kind() == io::ErrorKind::AddrNotAvailable => None,
-        Ok(Err(error)) => Some(format!("{UNREACHABLE}: {error}")),
-        Err(_) => Some(format!("{UNREACHABLE} within {TIMEOUT:?}")),
+        Ok(Err(error)) => Some(Problem::Unreachable(format!(": {error}"))),
+        Err(_) => Some(Problem::Unreachable(format!(" within {TIMEOUT:?}"))),
     }
 }
 
@@ -133,7 +154,9 @@ async fn reaches_self(
     let mut stream = match tls {
         None => Outgoing::Plain(stream),
         Some(tls) => match tls.caller().shake_hands(address, stream).await {
-            Err(error) if error.to_string().starts_with(TLS_ABSENT) => return Ok(false),
+            Err(error) if HandshakeError::of(&error).is_some_and(|error| error.lacks_tls) => {
+                return Ok(false);
+            }
             secured => secured?,
         },
     };

@@ -1,26 +1,23 @@
 //! Creates queues, and receives and acknowledges their jobs.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use timberline_node::{DEAD_LETTER_PROBLEM, Operation, Resource};
+use timberline_node::{Operation, Resource};
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::v1::{self, AcknowledgeType, reset_offsets_item::To};
-use timberline_state::metadata::plan::delay_topic_of;
-use timberline_state::queues::settings::DEAD_LETTER_TOPIC;
-use timberline_state::topic::delivery::target_of;
+use timberline_proto::procedures::unless;
+use timberline_proto::v1::{self, AcknowledgeType};
 use tokio::time::Instant;
 
+use super::Call;
 use super::input::List;
 use super::limits::{WAIT_MS_MAX, retrying};
 use super::output::{Output, memory_of, with_records};
 use super::response::{Reply, Result, code_of, deciding, invalid, ok};
 use super::time::duration_ms;
-use super::{Call, named};
 
 /// A forwarded wait outlives its client, and would then lock records for nobody.
 const WAIT_STEP: Duration = Duration::from_secs(1);
@@ -55,63 +52,6 @@ fn only_topic(topics: Vec<String>) -> Result<String> {
     topics.try_into().map(|[topic]: [String; 1]| topic).map_err(|topics| invalid(format!("the queue's topics are {topics:?}, so the body needs `topic`; `timberline queue delete --topic` removes one")))
 }
 
-/// Treats one kind of error as the absence of a result.
-fn unless<T>(reason: Reason, result: Result<T, ApiError>) -> Result<Option<T>, ApiError> {
-    match result {
-        Err(error) if error.reason == Some(reason) => Ok(None),
-        result => result.map(Some),
-    }
-}
-
-async fn ensure_topic(call: &Call<'_>, name: &str) -> Result<(), ApiError> {
-    call.session
-        .allow(Operation::Describe, Resource::Topic(name))?;
-    if call.session.topic_id(name).is_none() {
-        // The records of a deleted target wait for the same partitions.
-        let cluster = call.session.overview()?;
-        let waiting =
-            delay_topic_of(&cluster.table(), name).map(|source| source.partitions.len() as i32);
-        let request = v1::CreateTopicRequest {
-            name: name.to_owned(),
-            partitions: waiting.unwrap_or(1),
-            ..Default::default()
-        };
-        unless(Reason::TopicExists, call.session.call(request).await)?;
-    }
-    Ok(())
-}
-
-/// Starts a queue at the beginning of each partition that it does not read yet.
-async fn ensure_started(call: &Call<'_>, queue: &str, topic: &str) -> Result<(), ApiError> {
-    let known = unless(Reason::UnknownGroup, partitions_of(call, queue).await)?;
-    let started = known.iter().flatten().filter(|at| at.topic == topic);
-    let started = BTreeSet::from_iter(started.map(|at| at.partition));
-    let mut partitions = Vec::new();
-    if !started.is_empty()
-        && let Some(found) = call.session.overview()?.table().topic_named(topic)
-    {
-        partitions
-            .extend((0..found.partitions.len() as i32).filter(|number| !started.contains(number)));
-        if partitions.is_empty() {
-            return Ok(());
-        }
-    }
-    let items = vec![v1::ResetOffsetsItem {
-        topic: named(topic),
-        partitions,
-        to: Some(To::Earliest(true)),
-    }];
-    let request = v1::ResetQueueRequest {
-        group_id: queue.to_owned(),
-        items,
-        only_missing: true,
-        ..Default::default()
-    };
-    let results = call.session.call(request).await?.results;
-    let error = results.into_iter().find_map(|result| result.error);
-    error.map_or(Ok(()), |error| Err(ApiError::from_item(&error)))
-}
-
 pub(super) async fn create(call: &Call<'_>, queue: &str) -> Result<Reply> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
@@ -132,63 +72,25 @@ pub(super) async fn create(call: &Call<'_>, queue: &str) -> Result<Reply> {
     ) = (call.options()?, &call.session);
     session.allow(Operation::Read, Resource::Group(queue))?;
     let known = unless(Reason::UnknownGroup, topics_of(call, queue).await)?;
-    let as_group = v1::DescribeGroupRequest {
-        group_id: queue.to_owned(),
-        no_lag: true,
-    };
-    if known.is_none() && session.call(as_group).await.is_ok() {
-        return Err(Reply::error(
-            409,
-            format!("`{queue}` is a consumer group, not a queue"),
-        ));
-    }
     let topic = match (topic, known) {
         (Some(topic), _) => topic,
         (None, Some(known)) if !known.is_empty() => only_topic(known)?,
         (None, _) => queue.to_owned(),
     };
     session.allow(Operation::Read, Resource::Topic(&topic))?;
-    if dead_letters.as_ref() == Some(&topic) {
-        return Err(invalid("a queue cannot read its own dead-letter topic"));
-    }
-    if delays && dead_letters == Some(format!("{topic}-delayed")) {
-        return Err(invalid("the delay topic cannot receive the dead letters"));
-    }
-    if delays
-        && let Some(found) = session.overview()?.table().topic_named(&topic)
-        && let Some(target) = target_of(&found.config)
-    {
-        return Err(invalid(format!(
-            "`{topic}` is a delay topic; the queue must read its target `{target}`"
-        )));
-    }
-    timberline_state::topic::name::check(&topic)?;
-    // The queue comes last, so that no job can fail before it has its dead-letter topic.
-    if let Some(name) = dead_letters {
-        ensure_topic(call, &name).await?;
-        let changes = vec![v1::ConfigChange {
-            key: DEAD_LETTER_TOPIC.to_owned(),
-            value: Some(name),
-        }];
-        session
-            .call(v1::AlterQueueConfigRequest {
-                group_id: queue.to_owned(),
-                changes,
-                ..Default::default()
-            })
-            .await?;
-    }
-    ensure_topic(call, &topic).await?;
-    if delays {
-        session
-            .call(v1::EnableDelaysRequest {
-                topic: topic.clone(),
-                max_delay_ms: None,
-            })
-            .await?;
-    }
-    retrying(|| ensure_started(call, queue, &topic)).await?;
-    ok(&json!({"queue": queue, "topic": topic}))
+    let request = v1::CreateQueueRequest {
+        queue: Some(v1::ConfigureQueueRequest {
+            group_id: queue.to_owned(),
+            changes: Vec::new(),
+            dead_letter_topic: dead_letters,
+        }),
+        topics: vec![topic.clone()],
+        start: None,
+        delays,
+    };
+    let warnings = session.call(request).await?.warnings.into_iter();
+    let warnings = Value::from_iter(warnings.map(|warning| warning.message));
+    ok(&json!({"queue": queue, "topic": topic, "warnings": warnings}))
 }
 
 pub(super) async fn receive(call: &Call<'_>, queue: &str) -> Result<Reply> {
@@ -308,9 +210,9 @@ fn check_leaders(call: &Call<'_>, topic: &str) -> Result<()> {
 /// Nor is it known to be empty while a leader cannot read its records.
 async fn check_readable(call: &Call<'_>, queue: &str, topic: &str) -> Result<()> {
     let partitions = partitions_of(call, queue).await?;
-    let unreadable = partitions.iter().find(|at| {
-        at.topic == topic && !at.problem.is_empty() && !at.problem.starts_with(DEAD_LETTER_PROBLEM)
-    });
+    let unreadable = partitions
+        .iter()
+        .find(|at| at.topic == topic && !at.problem.is_empty() && !at.has_copy_problem());
     match unreadable {
         Some(at) => Err(Reply::error(
             50301,

@@ -194,9 +194,9 @@ impl Backup {
             }
         };
         let point = match opened.await {
-            Err(Error::BadObject(what)) => {
+            Err(Error::BadObject(flaw)) => {
                 let mut damage = BackupDamage::default();
-                damage.what = what;
+                damage.what = flaw.what;
                 report.damage.push(damage);
                 return Ok(report);
             }

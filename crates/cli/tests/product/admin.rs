@@ -66,7 +66,7 @@ fn topic_lifecycle() {
             "retention.ms=5",
             "--dry-run",
         ])
-        .ok();
+        .fails(0, &["can delete existing records"]);
     broker
         .run(&[
             "topic",

@@ -29,13 +29,19 @@ fn topic_commands_take_lists_and_patterns() {
             "topic add-partitions a1 --total 7 --dry-run -o jsonl",
             r#""partitions":7"#,
         ),
-        (
-            "topic config a1 --set retention.ms=4242 --dry-run -o jsonl",
-            "4242",
-        ),
     ] {
         assert!(run(line, "").ok().out.contains(planned), "{line}");
     }
+    let shorter = run(
+        "topic config a1 --set retention.ms=4242 --dry-run -o jsonl",
+        "",
+    );
+    assert!(
+        shorter
+            .fails(0, &["can delete existing records"])
+            .out
+            .contains("4242")
+    );
     let partial = run("topic create a1 a2", "").fails(1, &["a1", "TOPIC_EXISTS"]);
     assert_eq!(partial.out, "created a2 with 1 partition\n");
     let created = run("topic create a2 a3 --if-not-exists -o json", "")

@@ -18,7 +18,7 @@ pub const QUEUES_LEVEL: u32 = timberline_proto::levels::QUEUES_LEVEL;
 /// The feature level required for discarding records and for selective redrives.
 pub const QUEUE_OPERATIONS_LEVEL: u32 = timberline_proto::levels::QUEUE_OPERATIONS_LEVEL;
 /// The setting that names a queue's dead-letter topic.
-pub const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
+pub const DEAD_LETTER_TOPIC: &str = timberline_proto::procedures::DEAD_LETTER_TOPIC;
 
 /// The queues of a cluster.
 #[derive(Clone, Debug, PartialEq)]
@@ -161,6 +161,13 @@ macro_rules! call {
     }};
 }
 pub(crate) use call;
+
+impl QueueSummary {
+    /// Describes the dead-letter loop, if there is one.
+    pub fn loop_warning(&self) -> Option<String> {
+        timberline_proto::procedures::loop_warning(&self.dead_letter_loop)
+    }
+}
 
 impl Admin {
     /// Lists the queues.

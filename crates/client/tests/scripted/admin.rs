@@ -252,6 +252,13 @@ impl AdminService for Admin {
         }))
     }
 
+    async fn preview_topic_change(
+        &self,
+        _: Request<v1::PreviewTopicChangeRequest>,
+    ) -> Result<Response<v1::TopicPreview>, Status> {
+        Err(unscripted())
+    }
+
     async fn set_continuous_balancing(
         &self,
         _: Request<v1::SetContinuousBalancingRequest>,

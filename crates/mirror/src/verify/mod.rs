@@ -38,6 +38,8 @@ pub struct Verification {
     pub groups: usize,
     /// What differs or could not be compared: a few entries per partition, and one per group.
     pub differences: Vec<String>,
+    /// How many of those entries say that something could not be compared.
+    pub uncompared: usize,
     /// Observations that do not make the copy wrong.
     pub notes: Vec<String>,
 }
@@ -98,6 +100,7 @@ impl Mirror {
         for (name, topic) in &view.topics {
             let done = run.result.partitions_done + topic.leaders.len();
             if let Err(error) = self.verify_topic(name, topic, &mut run).await {
+                run.result.uncompared += 1;
                 run.result
                     .differences
                     .push(format!("{name} could not be compared: {}", error.cause()));
@@ -108,6 +111,7 @@ impl Mirror {
         for group in groups {
             let is_mirrored = |topic: &str| view.topics.contains_key(topic);
             let difference = self.verify_group(&group, is_mirrored, &mut run).await;
+            run.result.uncompared += usize::from(difference.is_err());
             let failed = |error: Error| {
                 Some(format!(
                     "{} could not be compared: {}",
@@ -166,6 +170,7 @@ impl Mirror {
                     found => break found,
                 }
             };
+            run.result.uncompared += usize::from(found.is_err());
             let found = found
                 .unwrap_or_else(|error| vec![format!("could not be compared: {}", error.cause())]);
             run.result

@@ -283,6 +283,8 @@ pub(crate) async fn save(
             partition: partition.number.unsigned_abs(),
             from: offsets.start,
             to: offsets.end,
+            corrupt: damage.is_corrupt,
+            several_logs: false,
         }
     });
     let damage = damage.collect();

@@ -122,14 +122,15 @@ fn adoption(catalog: &Catalog, stored: &PointList, now_ms: i64) -> Option<pb::Up
 /// Copies the corruption from a stored status, because verification would not find it again.
 fn adopt_corruption(state: &mut pb::PointState, status: &PointStatus) {
     let mut ranges = status.corrupt.iter().map(|at| pb::PointDamage {
-        what: String::new(),
         topic_id: at.topic_id.clone(),
         partition: at.partition,
         from: at.from,
         to: at.to,
+        ..pb::PointDamage::default()
     });
     state.damage = ranges.next().map(|first| pb::PointDamage {
         what: status.damage.clone(),
+        corrupt: true,
         ..first
     });
     state.other_damage = ranges.collect();

@@ -170,7 +170,7 @@ fn newest_damage(backup: &Backup, topic: &Topic) -> Option<String> {
     let damage = catalog.state(catalog.newest()?.number)?.damage.as_ref()?;
     let is_affected = damage.topic_id.is_empty()
         || damage.topic_id == id_bytes(topic.id)
-        || damage.what.starts_with(super::verify::SEVERAL_LOGS);
+        || damage.affects_several_logs();
     is_affected.then(|| damage.what.clone())
 }
 

@@ -37,9 +37,6 @@ const REPORTED_MAX: usize = 256;
 /// The corrupt objects that a point's state names in addition to the first.
 const OTHER_DAMAGE_MAX: usize = 32;
 
-/// Precedes the description of a point's damage if other logs are damaged too.
-pub(super) const SEVERAL_LOGS: &str = "several partitions, among them ";
-
 /// What a round has found.
 #[derive(Default)]
 struct Round {
@@ -193,6 +190,8 @@ fn describe_damage<'a>(
 fn damage_of(loss: &Loss) -> pb::PointDamage {
     pb::PointDamage {
         what: loss.what.clone(),
+        corrupt: loss.is_corrupt,
+        several_logs: false,
         topic_id: loss.log.map(|log| id_bytes(log.0)).unwrap_or_default(),
         partition: loss.log.map_or(0, |log| log.1),
         from: loss.offsets.start,
@@ -200,32 +199,24 @@ fn damage_of(loss: &Loss) -> pb::PointDamage {
     }
 }
 
-/// Whether a description is that of damage which only reading the object shows.
-fn is_corruption(what: &str) -> bool {
-    what.ends_with("is corrupt")
-}
-
 /// The corrupt objects that are recorded for a point.
 pub(crate) fn corruption_of(state: &pb::PointState) -> impl Iterator<Item = &pb::PointDamage> {
-    let first = state.damage.iter().filter(|at| is_corruption(&at.what));
+    let first = state.damage.iter().filter(|at| at.is_corruption());
     first.chain(&state.other_damage)
 }
 
 /// Records the first loss, and the corrupt objects, because a listing does not show those again.
 pub(super) fn record_damage(state: &mut pb::PointState, damage: &[pb::PointDamage]) {
-    let mut corrupt = damage.iter().filter(|at| is_corruption(&at.what));
+    let mut corrupt = damage.iter().filter(|at| at.is_corruption());
     let Some(mut first) = corrupt.next().or(damage.first()).cloned() else {
         state.damage = None;
         return state.other_damage.clear();
     };
     if (damage.iter()).any(|at| (&at.topic_id, at.partition) != (&first.topic_id, first.partition))
     {
-        first.what.insert_str(0, SEVERAL_LOGS);
+        first.set_several_logs(true);
     }
-    let others = corrupt.take(OTHER_DAMAGE_MAX).map(|at| pb::PointDamage {
-        what: String::new(),
-        ..at.clone()
-    });
+    let others = corrupt.take(OTHER_DAMAGE_MAX).map(pb::PointDamage::range);
     (state.damage, state.other_damage) = (Some(first), others.collect());
 }
 
@@ -233,10 +224,7 @@ pub(super) fn record_damage(state: &mut pb::PointState, damage: &[pb::PointDamag
 pub(super) fn added_damage(old: &pb::PointState, new: &pb::PointState) -> Vec<pb::PointDamage> {
     let ranges = |state: &pb::PointState| {
         let all = state.damage.iter().chain(&state.other_damage);
-        Vec::from_iter(all.map(|at| pb::PointDamage {
-            what: String::new(),
-            ..at.clone()
-        }))
+        Vec::from_iter(all.map(pb::PointDamage::range))
     };
     let (known, mut added) = (ranges(old), ranges(new));
     added.retain(|range| !known.contains(range));
@@ -247,19 +235,21 @@ pub(super) fn added_damage(old: &pb::PointState, new: &pb::PointState) -> Vec<pb
 fn unexamined(state: &pb::PointState, damage: &[pb::PointDamage]) -> Vec<pb::PointDamage> {
     let hides = |new: &pb::PointDamage, old: &pb::PointDamage| {
         let is_same_log = (&new.topic_id, new.partition) == (&old.topic_id, old.partition);
-        let is_missing = !is_corruption(&new.what) && new.from < old.to && old.from < new.to;
+        let is_missing = !new.is_corruption() && new.from < old.to && old.from < new.to;
         new.topic_id.is_empty() || is_same_log && (new.from == new.to || is_missing)
     };
     let is_hidden =
         |old: &&pb::PointDamage| old.from < old.to && damage.iter().any(|new| hides(new, old));
     let hidden = corruption_of(state)
         .filter(is_hidden)
-        .map(|old| pb::PointDamage {
-            what: match old.what.is_empty() {
-                true => format!("the object with offset {} is corrupt", old.from),
-                false => old.what.trim_start_matches(SEVERAL_LOGS).to_owned(),
-            },
-            ..old.clone()
+        .cloned()
+        .map(|mut old| {
+            if old.what.is_empty() {
+                old.what = format!("the object with offset {} is corrupt", old.from);
+            }
+            old.corrupt = true;
+            old.set_several_logs(false);
+            old
         });
     hidden.collect()
 }
@@ -408,9 +398,9 @@ mod tests {
         let damage = |what: &str, (from, to)| pb::PointDamage {
             what: what.to_owned(),
             topic_id: vec![1; 16].into(),
-            partition: 0,
             from,
             to,
+            ..Default::default()
         };
         let mut state = pb::PointState::default();
         record_damage(&mut state, &[damage("a is corrupt", (5, 9))]);

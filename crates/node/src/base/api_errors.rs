@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::time::Duration;
 
+use timberline_proto::causes::Cause;
 use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_storage::Store;
@@ -39,7 +40,9 @@ pub(crate) fn from_storage(error: &timberline_storage::Error) -> ApiError {
         Error::Damaged { from, to, .. } => ApiError::new(Reason::DataDamaged, error.to_string())
             .with("damaged_from", from)
             .with("damaged_to", to),
-        Error::Unreadable { .. } => ApiError::new(Reason::DataDamaged, error.to_string()),
+        Error::Unreadable { .. } => {
+            ApiError::new(Reason::DataDamaged, error.to_string()).with_cause(Cause::ReadError)
+        }
         Error::Uncleaned { .. } => {
             ApiError::new(Reason::NoLeader, error.to_string()).with_retry_after(RETRY_AFTER_FULL)
         }

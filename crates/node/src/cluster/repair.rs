@@ -27,6 +27,7 @@ use std::time::{Duration, Instant};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use timberline_consensus::SnapshotMark;
+use timberline_proto::causes::Cause;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_runtime::spawn_blocking;
@@ -186,7 +187,7 @@ async fn repair_replica(replicas: &LocalReplicas, log: Arc<RaftLog>, slots: &Sem
 /// Whether an error says that a replica has lost the records too. A read error may pass, and a
 /// replica that has deleted some of the entries may have all retained records.
 fn proves_loss(error: &ApiError) -> bool {
-    error.reason == Some(Reason::DataDamaged) && !error.message.contains("(input/output error)")
+    error.reason == Some(Reason::DataDamaged) && !error.has_cause(Cause::ReadError)
 }
 
 /// Reads the damaged segments again, and returns whether the log is now intact.
@@ -253,6 +254,25 @@ async fn blocking<T: Send + 'static>(
         .await
         .map_err(|_| api_errors::task_ended())?;
     done.map_err(|error| api_errors::from_storage(&error))
+}
+
+/// Reads for a peer, which must be able to tell a read error from a loss.
+async fn read_for_peer<T: Send + 'static>(
+    log: Arc<RaftLog>,
+    read: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
+) -> Result<T, ApiError> {
+    // A read error can be found, or pass, during the read.
+    let before = log.segments().unreadable();
+    blocking(move || Ok(read())).await?.map_err(|error| {
+        let mut unreadable = before.into_iter().chain(log.segments().unreadable());
+        let response = api_errors::from_storage(&error);
+        match error {
+            StorageError::Damaged { to, .. } if unreadable.any(|offsets| offsets.end == to) => {
+                response.with_cause(Cause::ReadError)
+            }
+            _ => response,
+        }
+    })
 }
 
 fn still_damaged(message: &str) -> ApiError {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use timberline_proto::v1::{AffectedPartition, ExplainGroupResponse, GroupFinding};
 
+use super::rules::{DOUBTS, Doubt};
 use super::{Cause, EVENT_WINDOW, Evidence, PartitionEvidence, RESTARTS_MIN, millis};
 use crate::base::activity::{Event, FailedCommit};
 
@@ -603,6 +604,11 @@ pub(super) fn report(
                 .take(PARTITIONS_MAX)
                 .map(affected)
                 .collect(),
+            remedies: cause
+                .remedies()
+                .iter()
+                .map(|remedy| *remedy as i32)
+                .collect(),
             ..evidence.describe(*cause, partitions)?
         })
     });
@@ -621,33 +627,32 @@ pub(super) fn report(
             delay.max(partition.delay()),
         )
     });
-    let all = evidence.partitions.iter();
-    let unattended = all.map(|partition| partition.position.unread).sum::<i64>() - lag;
-    let (status, summary) = match findings.first() {
-        Some(first) => ("problem", first.summary.clone()),
-        None if !causes.is_empty() => (
+    let doubt = DOUBTS.iter().find(|(_, applies)| applies(evidence));
+    let (status, summary) = match doubt.map(|(doubt, _)| doubt) {
+        _ if !findings.is_empty() => ("problem", findings[0].summary.clone()),
+        _ if !causes.is_empty() => (
             "unknown",
             format!(
                 "The group lags, but the cause is unknown. If it has just started or rebalanced, check again in {}.",
                 span(evidence.max_delay)
             ),
         ),
-        None if !evidence.gaps.is_empty() => (
+        Some(Doubt::MissingEvidence) => (
             "unknown",
             "No problem was found, but the group could not be examined fully.".to_owned(),
         ),
-        None if evidence.single_duplicate().is_some() => (
+        Some(Doubt::RejectedInstance) => (
             "unknown",
             "A client was rejected because its instance ID is in use, and may have had other topics to read.".to_owned(),
         ),
-        None if unattended > 0 => (
+        Some(Doubt::UnsubscribedLag) => (
             "unknown",
             format!(
                 "The group has not read {} in topics to which no member subscribes. Start their consumer, or delete their offsets if they are no longer needed.",
-                records(unattended)
+                records(evidence.unsubscribed_lag())
             ),
         ),
-        None if evidence.partitions.iter().any(|at| at.error.is_some()) => (
+        Some(Doubt::UnknownLag) => (
             "unknown",
             "The lag is unknown in a topic to which no member subscribes; see `timberline group lag`.".to_owned(),
         ),

@@ -1,6 +1,6 @@
 //! Diagnoses why a consumer group lags. A pure function of the [`Evidence`].
 //!
-//! This file and `partition` derive facts from the evidence, `causes` chooses among the causes, and
+//! This file and `partition` derive facts from the evidence, `rules` and `causes` choose the causes, and
 //! `findings` describes each of them once. `members` has those about membership, and `queue` does
 //! the same for a queue.
 
@@ -9,6 +9,7 @@ mod findings;
 mod members;
 mod partition;
 mod queue;
+mod rules;
 #[cfg(test)]
 mod tests;
 
@@ -19,9 +20,9 @@ use timberline_proto::v1::ExplainGroupResponse;
 use timberline_state::groups::core::api::{GroupPhase, MemberView};
 use timberline_state::groups::core::events::Change;
 
-use self::causes::Cause;
 pub(crate) use self::partition::PartitionEvidence;
 pub(crate) use self::queue::{add_blocking_record, blocked_partitions, diagnose_queue};
+use self::rules::Cause;
 use crate::base::activity::{Event, FailedCommit, Rejection};
 
 /// Younger transactions are part of normal operation.
@@ -116,6 +117,16 @@ impl Evidence {
             && !partition.is_subscribed
             && self.phase == GroupPhase::Stable
             && !self.members.iter().any(subscribes)
+    }
+
+    fn unsubscribed_lag(&self) -> i64 {
+        let unsubscribed = self
+            .partitions
+            .iter()
+            .filter(|partition| self.is_unsubscribed(partition));
+        unsubscribed
+            .map(|partition| partition.position.unread)
+            .sum()
     }
 
     /// The denials that affect the group. Strangers cannot disturb a group that has members.

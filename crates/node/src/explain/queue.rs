@@ -8,7 +8,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::ConsumerActivityResponse;
 use timberline_proto::v1::{
     AffectedPartition, DescribeQueueResponse, ExplainGroupResponse, GroupFinding, QueuePartition,
-    QueueRecordState, UnfinishedRecord,
+    QueueRecordState, Remedy, UnfinishedRecord,
 };
 
 use super::findings::{command, span};
@@ -113,6 +113,20 @@ impl Cause {
                 "The workers have not caught up with the topic.",
                 "Add workers, or make them faster.",
             ),
+        }
+    }
+
+    fn remedies(self) -> &'static [Remedy] {
+        match self {
+            Cause::NoLeader => &[Remedy::CheckCluster],
+            Cause::Unreadable => &[Remedy::CheckCluster, Remedy::DiscardJob],
+            Cause::AccessDenied | Cause::Quota => &[Remedy::ChangeAccess],
+            Cause::OpenTransaction => &[Remedy::EndTransaction],
+            Cause::Retrying => &[Remedy::ListRetryingJobs],
+            Cause::SlowRecord | Cause::LeaderChange => &[Remedy::ListLockedJobs],
+            Cause::UnfinishedLimit | Cause::MemoryLimit => &[Remedy::ListJobs, Remedy::DiscardJob],
+            Cause::KeyOrder => &[Remedy::ListJobs],
+            _ => &[],
         }
     }
 
@@ -244,6 +258,11 @@ fn finding(
         command: cause.command(group),
         partitions: affected.collect(),
         catch_up_ms: None,
+        remedies: cause
+            .remedies()
+            .iter()
+            .map(|remedy| *remedy as i32)
+            .collect(),
     }
 }
 
@@ -325,8 +344,13 @@ pub(crate) fn add_blocking_record(
         let command = command(subcommand, group, &format!("{position}{flag}"));
         if is_about_keys(finding) {
             (finding.advice, finding.command) = (advice.to_owned(), command);
+            finding.remedies = vec![Remedy::RetryJob.into()];
+            if record.state() == QueueRecordState::Retrying {
+                finding.push_remedies(Remedy::DiscardJob);
+            }
         } else if record.state() == QueueRecordState::Retrying {
             finding.advice += &format!(" To free the blocked key, run `{command}`.");
+            finding.push_remedies(Remedy::RetryJob);
         }
     }
 }

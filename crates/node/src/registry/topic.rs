@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use timberline_proto::causes::Cause;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_state::metadata::plan;
@@ -22,6 +23,7 @@ pub(crate) fn not_enabled() -> ApiError {
         Reason::NotSupported,
         "the schema registry is not enabled; see `timberline registry enable`",
     )
+    .with_cause(Cause::RegistryDisabled)
 }
 
 /// # Errors
@@ -40,7 +42,7 @@ pub(super) fn check_no_earlier(table: &Table, name: &str) -> Result<(), ApiError
             all.join(", ")
         ),
     };
-    Err(ApiError::new(Reason::NotSupported, message))
+    Err(ApiError::new(Reason::NotSupported, message).with_cause(Cause::RegistryDisabled))
 }
 
 /// Creates the topic, with the cluster as its owner.

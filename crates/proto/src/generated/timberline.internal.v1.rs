@@ -84,6 +84,12 @@ pub struct PointDamage {
     pub from: i64,
     #[prost(int64, tag = "5")]
     pub to: i64,
+    /// Only reading the object shows the damage. Older brokers say that in `what` alone.
+    #[prost(bool, tag = "6")]
+    pub corrupt: bool,
+    /// Other partitions are damaged too. Older brokers say that in `what` alone.
+    #[prost(bool, tag = "7")]
+    pub several_logs: bool,
 }
 /// Has the controller check all points for damage that `backup verify` has found.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3446,6 +3452,9 @@ pub struct LeaderStatus {
     pub problem: ::prost::alloc::string::String,
     #[prost(int64, optional, tag = "6")]
     pub blocking_offset: ::core::option::Option<i64>,
+    /// The problem is with copying dead letters, so records can still be read.
+    #[prost(bool, tag = "7")]
+    pub copy_failed: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ResetDelivery {

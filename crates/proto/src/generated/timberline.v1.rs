@@ -2114,6 +2114,9 @@ pub struct DeleteTopicRequest {
     pub topic: ::core::option::Option<TopicRef>,
     #[prost(bool, tag = "3")]
     pub validate_only: bool,
+    /// From `PreviewTopicChange`. If it is set, the request fails if the topic has changed since then.
+    #[prost(string, tag = "4")]
+    pub precondition: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteTopicResponse {
@@ -2266,6 +2269,9 @@ pub struct AlterConfigRequest {
     pub changes: ::prost::alloc::vec::Vec<ConfigChange>,
     #[prost(bool, tag = "4")]
     pub validate_only: bool,
+    /// From `PreviewTopicChange`. If it is set, the request fails if the topic has changed since then.
+    #[prost(string, tag = "5")]
+    pub precondition: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AlterConfigResponse {
@@ -2931,6 +2937,50 @@ pub struct OperationEvent {
     #[prost(message, optional, tag = "5")]
     pub partition: ::core::option::Option<TopicPartition>,
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PreviewTopicChangeRequest {
+    #[prost(string, tag = "1")]
+    pub topic: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<ConfigChange>,
+    #[prost(bool, tag = "3")]
+    pub add_partitions: bool,
+    /// To preview a deletion: the topic, and any others that are deleted with it.
+    #[prost(string, repeated, tag = "4")]
+    pub deleted_topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TopicPreview {
+    #[prost(message, repeated, tag = "1")]
+    pub warnings: ::prost::alloc::vec::Vec<Warning>,
+    /// The configuration after the changes, if there are any.
+    #[prost(message, repeated, tag = "2")]
+    pub entries: ::prost::alloc::vec::Vec<ConfigEntry>,
+    /// The changes that have an effect.
+    #[prost(message, repeated, tag = "3")]
+    pub changed: ::prost::alloc::vec::Vec<ChangedSetting>,
+    /// Identifies the topic, its number of partitions and its configuration.
+    #[prost(string, tag = "4")]
+    pub precondition: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangedSetting {
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(string, optional, tag = "2")]
+    pub before: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, optional, tag = "3")]
+    pub after: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// A consequence of a change that may not be intended.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Warning {
+    #[prost(string, tag = "1")]
+    pub message: ::prost::alloc::string::String,
+    /// How to avoid it with the command-line tool. May be empty.
+    #[prost(string, tag = "2")]
+    pub advice: ::prost::alloc::string::String,
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum ConfigSource {
@@ -3447,6 +3497,31 @@ pub mod admin_service_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.AdminService", "AlterConfig"));
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
+        }
+        /// Describes the effects of a change. It does not validate the change; use `validate_only` for that.
+        pub async fn preview_topic_change(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PreviewTopicChangeRequest>,
+        ) -> std::result::Result<tonic::Response<super::TopicPreview>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/PreviewTopicChange",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.AdminService", "PreviewTopicChange"),
+                );
             let untyped = req.map(crate::unary::Outgoing::new);
             crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
@@ -4035,6 +4110,11 @@ pub mod admin_service_server {
             tonic::Response<super::AlterConfigResponse>,
             tonic::Status,
         >;
+        /// Describes the effects of a change. It does not validate the change; use `validate_only` for that.
+        async fn preview_topic_change(
+            &self,
+            request: tonic::Request<super::PreviewTopicChangeRequest>,
+        ) -> std::result::Result<tonic::Response<super::TopicPreview>, tonic::Status>;
         async fn cluster_info(
             &self,
             request: tonic::Request<super::ClusterInfoRequest>,
@@ -4603,6 +4683,52 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AlterConfigSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.AdminService/PreviewTopicChange" => {
+                    #[allow(non_camel_case_types)]
+                    struct PreviewTopicChangeSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::PreviewTopicChangeRequest>
+                    for PreviewTopicChangeSvc<T> {
+                        type Response = super::TopicPreview;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PreviewTopicChangeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::preview_topic_change(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PreviewTopicChangeSvc(inner);
                         let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -6120,6 +6246,9 @@ pub struct GroupFinding {
     /// The time to catch up at the current rates. Absent if unknown or if the lag is not shrinking.
     #[prost(int64, optional, tag = "7")]
     pub catch_up_ms: ::core::option::Option<i64>,
+    /// The actions that `advice` and `command` name. Older brokers report none.
+    #[prost(enumeration = "Remedy", repeated, tag = "8")]
+    pub remedies: ::prost::alloc::vec::Vec<i32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AffectedPartition {
@@ -6171,6 +6300,59 @@ impl GroupState {
             "GROUP_STATE_RECONCILING" => Some(Self::Reconciling),
             "GROUP_STATE_STABLE" => Some(Self::Stable),
             "GROUP_STATE_DAMAGED" => Some(Self::Damaged),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Remedy {
+    Unspecified = 0,
+    Seek = 1,
+    ChangeRetention = 2,
+    EndTransaction = 3,
+    ChangeAccess = 4,
+    CheckCluster = 5,
+    ListJobs = 6,
+    ListRetryingJobs = 7,
+    ListLockedJobs = 8,
+    RetryJob = 9,
+    DiscardJob = 10,
+}
+impl Remedy {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REMEDY_UNSPECIFIED",
+            Self::Seek => "REMEDY_SEEK",
+            Self::ChangeRetention => "REMEDY_CHANGE_RETENTION",
+            Self::EndTransaction => "REMEDY_END_TRANSACTION",
+            Self::ChangeAccess => "REMEDY_CHANGE_ACCESS",
+            Self::CheckCluster => "REMEDY_CHECK_CLUSTER",
+            Self::ListJobs => "REMEDY_LIST_JOBS",
+            Self::ListRetryingJobs => "REMEDY_LIST_RETRYING_JOBS",
+            Self::ListLockedJobs => "REMEDY_LIST_LOCKED_JOBS",
+            Self::RetryJob => "REMEDY_RETRY_JOB",
+            Self::DiscardJob => "REMEDY_DISCARD_JOB",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REMEDY_UNSPECIFIED" => Some(Self::Unspecified),
+            "REMEDY_SEEK" => Some(Self::Seek),
+            "REMEDY_CHANGE_RETENTION" => Some(Self::ChangeRetention),
+            "REMEDY_END_TRANSACTION" => Some(Self::EndTransaction),
+            "REMEDY_CHANGE_ACCESS" => Some(Self::ChangeAccess),
+            "REMEDY_CHECK_CLUSTER" => Some(Self::CheckCluster),
+            "REMEDY_LIST_JOBS" => Some(Self::ListJobs),
+            "REMEDY_LIST_RETRYING_JOBS" => Some(Self::ListRetryingJobs),
+            "REMEDY_LIST_LOCKED_JOBS" => Some(Self::ListLockedJobs),
+            "REMEDY_RETRY_JOB" => Some(Self::RetryJob),
+            "REMEDY_DISCARD_JOB" => Some(Self::DiscardJob),
             _ => None,
         }
     }
@@ -12039,6 +12221,9 @@ pub struct QueuePartition {
     /// The Raft term of the last leader that has used this state, or 0.
     #[prost(uint64, tag = "20")]
     pub term: u64,
+    /// The problem is with copying dead letters, so records can still be read.
+    #[prost(bool, tag = "21")]
+    pub copy_failed: bool,
 }
 /// How offsets have finished since the queue began to read the partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -12282,6 +12467,46 @@ pub struct AlterQueueRecordsResponse {
     /// and INVALID_ARGUMENT if the record's state does not permit the action.
     #[prost(message, repeated, tag = "1")]
     pub results: ::prost::alloc::vec::Vec<AcknowledgeResult>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ConfigureQueueRequest {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<ConfigChange>,
+    /// Created if it does not exist.
+    #[prost(string, optional, tag = "3")]
+    pub dead_letter_topic: ::core::option::Option<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateQueueRequest {
+    #[prost(message, optional, tag = "1")]
+    pub queue: ::core::option::Option<ConfigureQueueRequest>,
+    /// The default is the queue's name, or if there is no such topic, those that the queue already reads.
+    #[prost(string, repeated, tag = "2")]
+    pub topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Only `to` is used: the start in topics that the queue does not read yet. The default is their beginning.
+    #[prost(message, optional, tag = "3")]
+    pub start: ::core::option::Option<ResetOffsetsItem>,
+    /// Lets the topics receive delayed records.
+    #[prost(bool, tag = "4")]
+    pub delays: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueueSetup {
+    /// Whether the queue did not exist before the call.
+    #[prost(bool, tag = "1")]
+    pub was_missing: bool,
+    /// Only from `CreateQueue`.
+    #[prost(string, repeated, tag = "2")]
+    pub topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "3")]
+    pub created_topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Empty if the caller may not describe the settings.
+    #[prost(message, repeated, tag = "4")]
+    pub settings: ::prost::alloc::vec::Vec<ConfigEntry>,
+    #[prost(message, repeated, tag = "5")]
+    pub warnings: ::prost::alloc::vec::Vec<Warning>,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -12612,6 +12837,53 @@ pub mod queue_service_client {
             let untyped = req.map(crate::unary::Outgoing::new);
             crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
+        /// Creates a queue and its missing topics, or completes an existing one. This call and the next consist
+        /// of other calls, and need their permissions. After a failure, repeat the call.
+        pub async fn create_queue(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreateQueueRequest>,
+        ) -> std::result::Result<tonic::Response<super::QueueSetup>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.QueueService/CreateQueue",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.QueueService", "CreateQueue"));
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
+        }
+        /// Like `AlterQueueConfig`, but also creates the dead-letter topic, and returns warnings.
+        pub async fn configure_queue(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ConfigureQueueRequest>,
+        ) -> std::result::Result<tonic::Response<super::QueueSetup>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.QueueService/ConfigureQueue",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.QueueService", "ConfigureQueue"));
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
+        }
         pub async fn list_queues(
             &mut self,
             request: impl tonic::IntoRequest<super::ListQueuesRequest>,
@@ -12926,6 +13198,17 @@ pub mod queue_service_server {
             tonic::Response<super::AcknowledgeResponse>,
             tonic::Status,
         >;
+        /// Creates a queue and its missing topics, or completes an existing one. This call and the next consist
+        /// of other calls, and need their permissions. After a failure, repeat the call.
+        async fn create_queue(
+            &self,
+            request: tonic::Request<super::CreateQueueRequest>,
+        ) -> std::result::Result<tonic::Response<super::QueueSetup>, tonic::Status>;
+        /// Like `AlterQueueConfig`, but also creates the dead-letter topic, and returns warnings.
+        async fn configure_queue(
+            &self,
+            request: tonic::Request<super::ConfigureQueueRequest>,
+        ) -> std::result::Result<tonic::Response<super::QueueSetup>, tonic::Status>;
         async fn list_queues(
             &self,
             request: tonic::Request<super::ListQueuesRequest>,
@@ -13206,6 +13489,96 @@ pub mod queue_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AcknowledgeSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.QueueService/CreateQueue" => {
+                    #[allow(non_camel_case_types)]
+                    struct CreateQueueSvc<T: QueueService>(pub Arc<T>);
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::CreateQueueRequest>
+                    for CreateQueueSvc<T> {
+                        type Response = super::QueueSetup;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CreateQueueRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as QueueService>::create_queue(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CreateQueueSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.QueueService/ConfigureQueue" => {
+                    #[allow(non_camel_case_types)]
+                    struct ConfigureQueueSvc<T: QueueService>(pub Arc<T>);
+                    impl<
+                        T: QueueService,
+                    > tonic::server::UnaryService<super::ConfigureQueueRequest>
+                    for ConfigureQueueSvc<T> {
+                        type Response = super::QueueSetup;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ConfigureQueueRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as QueueService>::configure_queue(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ConfigureQueueSvc(inner);
                         let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

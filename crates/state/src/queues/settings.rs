@@ -10,7 +10,7 @@ use super::bugs::Bug;
 use crate::nearest;
 use crate::topic::name;
 
-pub const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
+pub const DEAD_LETTER_TOPIC: &str = timberline_proto::procedures::DEAD_LETTER_TOPIC;
 /// The longest retry delay: seven days.
 pub const DELAY_MS_MAX: u32 = 604_800_000;
 /// Maximum number of back-off steps.

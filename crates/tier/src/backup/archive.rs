@@ -409,6 +409,7 @@ impl Point {
             let damage = Damage {
                 offsets: range.from..range.to,
                 is_manifest: range.from == range.to,
+                is_corrupt: true,
                 what: "an earlier check found corruption; --deep reads the records again"
                     .to_owned(),
             };

@@ -36,6 +36,8 @@ pub struct Loss {
     pub offsets: Range<i64>,
     /// Whether the object is a pack.
     pub is_pack: bool,
+    /// See [`Flaw::is_corrupt`](crate::Flaw::is_corrupt).
+    pub is_corrupt: bool,
     /// The check that failed, with the topic and partition.
     pub what: String,
 }
@@ -43,14 +45,15 @@ pub struct Loss {
 impl Loss {
     /// Fails with an error that is not about a lost object.
     fn of(error: Error) -> Result<Loss> {
-        let (offsets, what) = match error {
+        let (offsets, flaw) = match error {
             Error::Damaged { from, to, what } => (from..to, what),
             Error::BadObject(what) | Error::BadManifest(what) => (0..0, what),
             other => return Err(other),
         };
         Ok(Loss {
             offsets,
-            what,
+            is_corrupt: flaw.is_corrupt,
+            what: flaw.what,
             ..Loss::default()
         })
     }

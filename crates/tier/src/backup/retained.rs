@@ -39,8 +39,7 @@ fn of_point(id: PointId, error: Error) -> Error {
         Error::BadObject(what) => Error::BadObject(format!(
             "point {} is damaged, so all objects that it may need are kept: {what}. Put the object \
              back, or unpin the point and let it expire",
-            id.number
-        )),
+            id.number).into()),
         other => other,
     }
 }

@@ -110,7 +110,7 @@ impl SavedLog {
         let manifest = objects.manifest(&self.pointer, Source::Cache).await?;
         let row = manifest.find(offsets, |_| true).await?;
         let row = (row.filter(|row| row.first == offset))
-            .ok_or_else(|| Error::BadManifest(format!("no object has offset {offset}")))?;
+            .ok_or_else(|| Error::BadManifest(format!("no object has offset {offset}").into()))?;
         let segment = objects.segment(&row, Source::Cache).await?;
         let all = segment.blocks_of(&row);
         let numbers = all.start..all.end.min(all.start + RUN_BLOCKS_MAX);

@@ -10,7 +10,7 @@ use timberline_storage::TierPointer;
 use super::Leader;
 use crate::bucket::Source;
 use crate::error::Result;
-use crate::format::{CORRUPT, LOST, Row, object_id};
+use crate::format::{LOST, Row, object_id};
 use crate::manifest::Manifest;
 use crate::remote::Remote;
 
@@ -51,7 +51,7 @@ impl Leader {
     async fn forget_repaired(&self, manifest: &Manifest) -> Result<()> {
         let mut reads = 0..READS_MAX;
         for mut damage in self.remote.all_damage() {
-            let is_deep = damage.what.ends_with(CORRUPT);
+            let is_deep = damage.is_corrupt;
             while let Some(row) = manifest.find(damage.offsets.clone(), |_| true).await?
                 && (row.is_gap() || reads.next().is_some())
             {

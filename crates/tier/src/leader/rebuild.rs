@@ -24,14 +24,14 @@ impl Leader {
     ) -> Result<TierPointer> {
         let rebuilt = match self.check_manifest(&pointer).await {
             Ok(()) => self.remote.log.tier().pointer,
-            Err(Error::BadManifest(what)) => {
+            Err(Error::BadManifest(flaw)) => {
                 let (log, offsets) = (&self.remote.log, pointer.log_start..pointer.uploaded);
                 let purged_below = purged_below(log)?;
                 // The listed objects of a compacted log may be from different passes.
                 let is_compacted = log.compaction().index > 0;
                 let rows = match is_compacted && pointer.local_start <= pointer.log_start {
                     true => self.upload_range(offsets).await?,
-                    false => self.find_rows(offsets, &what, policy).await?,
+                    false => self.find_rows(offsets, &flaw.what, policy).await?,
                 };
                 // The rows may include orphans, which are obsolete for earlier pointers.
                 self.sweeps.horizon = None;
@@ -70,7 +70,7 @@ impl Leader {
             if !lost.is_empty() && !policy.allows_gaps {
                 return Err(Error::BadManifest(format!(
                     "{cause}, and no object has offsets {lost:?}; see `timberline explain TierDamaged`"
-                )));
+                ).into()));
             }
             rows.extend(Row::of_gap(lost.clone()).clip(&lost));
             rows.extend(self.upload_range(lost.end..end).await?);

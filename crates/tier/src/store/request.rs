@@ -222,7 +222,7 @@ impl Request {
     pub(super) fn error(&self, failure: Failure) -> Error {
         let (operation, path) = (self.operation.name(), &self.path);
         let cause = match failure {
-            Failure::Lost(what) => return Error::BadObject(format!("{path} {what}")),
+            Failure::Lost(what) => return Error::BadObject(format!("{path} {what}").into()),
             Failure::Timeout => format!("no response within {:?} (tier.timeout)", self.timeout),
             Failure::Denied(cause) | Failure::Other(cause) => cause,
         };

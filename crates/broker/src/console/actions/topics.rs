@@ -9,11 +9,8 @@ use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
 use super::command::Command;
-use super::{Report, check_unchanged, count};
-use crate::console::topics::{by_name, find_topic, has_dead_letters_of, queues_of};
-
-/// A change of a setting whose key has one of these can delete records.
-const DELETING_KEYS: [&str; 4] = ["retention", "cleanup", "compaction", "remote."];
+use super::{Report, count};
+use crate::console::topics::{by_name, find_topic, queues_of};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -35,16 +32,16 @@ pub(super) struct Configure {
     set: BTreeMap<String, String>,
     #[serde(default)]
     reset: Vec<String>,
-    /// The topic's ID and all its settings at the preview.
-    confirmed: Option<serde_json::Value>,
+    /// The preview's precondition.
+    confirmed: Option<String>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Delete {
     topic: String,
-    /// The topic's ID, and a hash of its settings.
-    confirmed: Option<(Vec<u8>, serde_json::Value)>,
+    /// The preview's precondition.
+    confirmed: Option<String>,
 }
 
 fn pairs(settings: &BTreeMap<String, String>) -> impl Iterator<Item = String> {
@@ -64,6 +61,23 @@ pub(super) fn previewed(
     }
     Ok(v1::TopicRef {
         r#ref: Some(v1::topic_ref::Ref::Id(id.to_vec().into())),
+    })
+}
+
+/// Refers to a topic that is unchanged since its preview. An older controller does not check that.
+fn unchanged(cluster: &Overview, name: &str, precondition: &str) -> Result<v1::TopicRef, ApiError> {
+    let topic = find_topic(cluster, name)?;
+    topic.check_precondition(precondition)?;
+    previewed(cluster, name, topic.id.as_bytes())
+}
+
+fn sentences(warnings: Vec<v1::Warning>) -> impl Iterator<Item = String> {
+    warnings.into_iter().map(|v1::Warning { mut message, .. }| {
+        message
+            .get_mut(..1)
+            .into_iter()
+            .for_each(str::make_ascii_uppercase);
+        message + "."
     })
 }
 
@@ -110,52 +124,41 @@ pub(super) async fn configure(cluster: &Overview, form: Configure) -> Result<Rep
             .collect(),
         ..Default::default()
     };
-
+    if let Some(precondition) = form.confirmed {
+        request.topic = Some(unchanged(cluster, &form.topic, &precondition)?);
+        request.precondition = precondition;
+        cluster.call(request).await?;
+        return Ok(Report::of(format!("Configured {}.", form.topic)));
+    }
     (request.topic, request.validate_only) = (Some(by_name(&form.topic)), true);
-    let (id, topic) = (find_topic(cluster, &form.topic)?.id, request.topic.clone());
-    if form.confirmed.is_none() {
-        cluster.call(request.clone()).await?;
+    cluster.call(request.clone()).await?;
+    let change = v1::PreviewTopicChangeRequest {
+        topic: form.topic.clone(),
+        changes: request.changes,
+        ..Default::default()
+    };
+    let preview = cluster.call(change).await?;
+    if preview.changed.is_empty() {
+        return Ok(Report::of("Nothing will change."));
     }
-    let before = cluster
-        .call(v1::DescribeConfigRequest { topic })
-        .await?
-        .entries;
-    let mut report = Report::of("Nothing will change.");
-    for new in &request.changes {
-        let old = before.iter().find(|old| old.key == new.key);
-        let set = old.filter(|old| old.source() == v1::ConfigSource::Topic);
-        if set.map(|old| &old.value) == new.value.as_ref() {
-            continue;
-        }
-        let value = new.value.as_ref().or(old.map(|old| &old.default_value));
-        report
-            .rows
-            .push(json!([new.key, old.map(|old| &old.value), value]));
-        if DELETING_KEYS.iter().any(|part| new.key.contains(part)) {
-            report.warnings.push(format!(
-                "A change of {} can delete existing records at once.",
-                new.key
-            ));
-        }
-    }
-    if !report.rows.is_empty() {
-        report.summary = format!("{} will change.", count(report.rows.len(), "setting"));
-        report.columns = &["key", "now", "new"];
-        report.command = Command::new("topic config", &form.topic)
+    Ok(Report {
+        columns: &["key", "now", "new"],
+        rows: preview
+            .changed
+            .iter()
+            .map(|setting| json!([setting.key, setting.before, setting.after]))
+            .collect(),
+        warnings: sentences(preview.warnings).collect(),
+        command: Command::new("topic config", &form.topic)
             .option("set", pairs(&form.set))
             .option("reset", &form.reset)
-            .line();
-        let settings = Vec::from_iter(before.iter().map(|entry| (&entry.key, &entry.value)));
-        report.confirmed = json!([id.as_bytes(), settings]);
-    }
-    if let Some(confirmed) = &form.confirmed {
-        check_unchanged(confirmed, &report.confirmed)?;
-        request.topic = Some(previewed(cluster, &form.topic, id.as_bytes())?);
-        request.validate_only = false;
-        cluster.call(request).await?;
-        report = Report::of(format!("Configured {}.", form.topic));
-    }
-    Ok(report)
+            .line(),
+        confirmed: preview.precondition.into(),
+        ..Report::of(format!(
+            "{} will change.",
+            count(preview.changed.len(), "setting")
+        ))
+    })
 }
 
 pub(super) async fn delete(cluster: &Overview, form: Delete) -> Result<Report, ApiError> {
@@ -164,21 +167,21 @@ pub(super) async fn delete(cluster: &Overview, form: Delete) -> Result<Report, A
         timberline_node::Operation::Delete,
         timberline_node::Resource::Topic(name),
     )?;
-    let settings = cluster
-        .table()
-        .topic_named(name)
-        .map(|topic| format!("{:?}", (topic.partitions.len(), &topic.config)));
-    let settings =
-        json!(xxhash_rust::xxh3::xxh3_64(settings.unwrap_or_default().as_bytes()).to_string());
-    if let Some((id, confirmed)) = &form.confirmed {
-        request.topic = Some(previewed(cluster, name, id)?);
-        check_unchanged(confirmed, &settings)?;
+    if let Some(precondition) = form.confirmed {
+        request.topic = Some(unchanged(cluster, name, &precondition)?);
+        request.precondition = precondition;
         cluster.call(request).await?;
         return Ok(Report::of(format!("Deleted {name}.")));
     }
     let topic = Some(by_name(name));
     (request.topic, request.validate_only) = (topic.clone(), true);
     cluster.call(request).await?;
+    let change = v1::PreviewTopicChangeRequest {
+        topic: name.clone(),
+        deleted_topics: vec![name.clone()],
+        ..Default::default()
+    };
+    let preview = cluster.call(change).await?;
     let described = cluster.call(v1::DescribeTopicRequest { topic }).await?;
     let (info, states) = (described.topic.unwrap_or_default(), described.partitions);
     let offsets = states
@@ -188,26 +191,7 @@ pub(super) async fn delete(cluster: &Overview, form: Delete) -> Result<Report, A
     let queues = queues_of(cluster, name).await.map(|ids| ids.join(", "));
     let mut warnings =
         vec!["Its records are deleted, including any that arrive until you confirm, and the positions of its groups and queues.".to_owned()];
-    let table = cluster.table();
-    if table
-        .configured_groups()
-        .any(|queue| has_dead_letters_of(&table, name, queue))
-    {
-        warnings
-            .push("It holds a queue's dead letters, which can then not be redriven.".to_owned());
-    }
-    if let Some(source) = timberline_state::metadata::plan::delay_topic_of(&table, name) {
-        warnings.push(format!(
-            "The records in {} wait until it is created again.",
-            source.name
-        ));
-    }
-    if table
-        .topic_named(name)
-        .is_some_and(|topic| timberline_state::topic::delivery::target_of(&topic.config).is_some())
-    {
-        warnings.push("Its scheduled records will never be delivered.".to_owned());
-    }
+    warnings.extend(sentences(preview.warnings));
     let known = |text: Option<String>| text.unwrap_or_else(|| "unknown".to_owned());
     let offsets = known(offsets.map(|sum| sum.to_string()));
     Ok(Report {
@@ -215,7 +199,7 @@ pub(super) async fn delete(cluster: &Overview, form: Delete) -> Result<Report, A
         rows: vec![json!([name, info.partitions.len(), offsets, known(queues)])],
         warnings,
         command: Command::new("topic delete", name).line(),
-        confirmed: json!([info.topic_id[..], settings]),
+        confirmed: preview.precondition.into(),
         ..Report::of(format!("{name} will be deleted."))
     })
 }

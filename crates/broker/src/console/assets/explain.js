@@ -10,21 +10,22 @@ export function recordLink({ topic, partition, offset }, context) {
 }
 
 /**
- * The actions and pages that correspond to the commands in a finding.
- * @param {{ advice: string, command: string, partitions: { topic: string, partition: number }[] }} finding
+ * The actions and pages for a finding's remedies.
+ * @param {{ remedies: string[], partitions: { topic: string, partition: number }[] }} finding
  * @param {{ id: string, may_reset?: boolean }} group
  * @param {import("./parts.js").Context} context
  */
-function remedies({ advice, command, partitions }, group, context) {
-  const names = (...starts) => starts.some((start) => command.startsWith(`timberline ${start}`) || advice.includes(`timberline ${start}`));
+function remedyLinks({ remedies, partitions }, group, context) {
+  const has = (...names) => names.some((name) => remedies.includes(`REMEDY_${name}`));
+  const state = has("LIST_RETRYING_JOBS") ? "retrying" : has("LIST_LOCKED_JOBS") ? "locked" : "";
   const topics = partitions.map((at) => at.topic);
   const link = (page, text) => h("a", { href: context.href(page) }, text);
   return [
-    names("group seek") && group.may_reset && resetOffsets(context, group.id, topics, partitions.length === 1 ? partitions[0].partition : undefined),
-    names("topic config") && topics.length > 0 && configureTopic(context, topics[0], "Change the retention", "retention.ms="),
-    names("queue records", "queue retry", "queue discard") && h("button", { onclick: () => showJobs(/--state (retrying|locked)$/.exec(command)?.[1] ?? "") }, "Go to the jobs"),
-    names("transaction") && link("transactions", "Open transactions"),
-    context.visitor.sees_cluster && [names("acl", "quota") && link("access", "ACLs and quotas"), names("cluster health", "partition list") && link("racks", "Cluster health")],
+    has("SEEK") && group.may_reset && resetOffsets(context, group.id, topics, partitions.length === 1 ? partitions[0].partition : undefined),
+    has("CHANGE_RETENTION") && topics.length > 0 && configureTopic(context, topics[0], "Change the retention", "retention.ms="),
+    (state !== "" || has("LIST_JOBS", "RETRY_JOB", "DISCARD_JOB")) && h("button", { onclick: () => showJobs(state) }, "Go to the jobs"),
+    has("END_TRANSACTION") && link("transactions", "Open transactions"),
+    context.visitor.sees_cluster && [has("CHANGE_ACCESS") && link("access", "ACLs and quotas"), has("CHECK_CLUSTER") && link("racks", "Cluster health")],
   ];
 }
 
@@ -36,7 +37,7 @@ export function explanation(group, context, label = "First unread record") {
     found.partitions.length > 0 && h("p", null, `${label}: `, found.partitions.map((at, index) => [index > 0 && ", ", recordLink(at, context)])),
     h("p", null, found.advice),
     h("p", null, "Next: ", h("code", null, found.command)),
-    h("p", { class: "strip" }, remedies(found, group, context)));
+    h("p", { class: "strip" }, remedyLinks(found, group, context)));
   return h("section", { class: "explanation", "data-status": status },
     findings.length > 0 ? findings.map(finding)
       : h("p", { class: status === "healthy" ? "verdict" : "verdict warn" }, h("b", null, status === "healthy" ? "Healthy. " : "Unknown. "), summary),

@@ -25,9 +25,12 @@ const READING: [&str; 10] = [
     "ClusterInfo",
     "Watch",
 ];
-const UNAUDITED_GRPC: [&str; 15] = [
-    // This consists of audited calls.
+const UNAUDITED_GRPC: [&str; 18] = [
+    // These consist of other calls, which are audited if they are changes.
     "EnableDelays",
+    "CreateQueue",
+    "ConfigureQueue",
+    "PreviewTopicChange",
     // This is audited if its method and path make it a change.
     "CallRegistry",
     "Produce",

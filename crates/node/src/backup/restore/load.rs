@@ -109,7 +109,7 @@ async fn open(
     point: &SharedPoint,
     number: i32,
 ) -> Result<SavedLog, Error> {
-    let missing = || Error::BadObject("it lacks the topic".to_owned());
+    let missing = || Error::BadObject("it lacks the topic".to_owned().into());
     let origin = restored.topic.origins.first().ok_or_else(missing)?;
     let archive = Archive::of(
         &host.replicas.tier.bucket()?,

@@ -284,7 +284,7 @@ pub(super) async fn read_records(log: SavedLog, mut apply: impl FnMut(&[u8])) ->
         for batch in batches {
             let records = batch.records(&Limits::stored());
             let records = records.and_then(Iterator::collect::<Result<Vec<_>, _>>);
-            let records = records.map_err(|error| Error::BadObject(error.to_string()))?;
+            let records = records.map_err(|error| Error::BadObject(error.to_string().into()))?;
             for record in records.into_iter().filter(|record| record.offset >= offset) {
                 apply(&record.value.unwrap_or_default());
             }

@@ -12,7 +12,7 @@ use timberline_storage::{CompactionReport, FrameHeader, RaftLog, Repair};
 use uuid::Uuid;
 
 use super::frames::{RESPONSE_TIMEOUT, chunk_of, take_frame};
-use super::{blocking, partition_of, still_damaged};
+use super::{blocking, partition_of, read_for_peer, still_damaged};
 use crate::base::api_errors;
 use crate::cluster::compaction::reports::{report_from, report_to};
 use crate::peer::calls;
@@ -115,7 +115,7 @@ pub(crate) async fn respond(
         .map_err(|_| ApiError::invalid("topic_id", "a topic ID must be 16 bytes long"))?;
     let hosted = topology.hosted(topic, wanted.partition);
     let hosted = hosted.ok_or_else(|| topology.not_leader(topic, wanted.partition, None))?;
-    blocking(move || {
+    read_for_peer(Arc::clone(&hosted.log), move || {
         let (report, frames) =
             Repair::batches_for_repair(&hosted.log, wanted.from_offset..wanted.to_offset)?;
         Ok(pb::RepairBatchesResponse {

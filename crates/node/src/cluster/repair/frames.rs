@@ -10,7 +10,7 @@ use timberline_state::metadata::table::id_bytes;
 use timberline_storage::{FRAME_HEADER_LEN, FrameHeader, FramesOutcome, RaftLog};
 use uuid::Uuid;
 
-use super::blocking;
+use super::read_for_peer;
 use crate::base::api_errors;
 use crate::peer::calls;
 use crate::replication::leadership::Topology;
@@ -139,7 +139,7 @@ pub(crate) async fn handle_request(
         return Err(elsewhere());
     }
     let log = Arc::clone(&hosted.log);
-    blocking(move || read(&log, &wanted)).await
+    read_for_peer(log.clone(), move || read(&log, &wanted)).await
 }
 
 /// Reads the requested frames, blocking the thread.

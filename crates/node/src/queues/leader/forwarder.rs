@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use timberline_proto::causes::COPY_PROBLEM;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_record::{Batch, ProducerStamp};
@@ -36,9 +37,6 @@ const SEQUENCE_MAX: i32 = 1 << 30;
 
 /// A topic and a partition.
 type Destination = (Uuid, i32);
-
-/// Begins the description of every failure to copy dead letters.
-pub const COPY_PROBLEM: &str = "cannot copy dead letters";
 
 struct Forwarder<'a> {
     share: &'a SharePartition,

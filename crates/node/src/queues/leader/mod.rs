@@ -30,7 +30,6 @@ use timberline_state::queues::delivery::NotReopened;
 use uuid::Uuid;
 
 pub(crate) use self::copies::Origin;
-pub use self::forwarder::COPY_PROBLEM;
 pub(crate) use self::forwarder::{append, append_at_leader};
 pub use self::partition::Commit;
 pub(crate) use self::partition::{Demand, Locked, SharePartition};

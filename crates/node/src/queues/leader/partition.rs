@@ -127,6 +127,8 @@ impl Inner {
                 .map_or("", |limit| limit.name())
                 .to_owned(),
             problem: problem.cloned().unwrap_or_default(),
+            copy_failed: self.copy_problem.is_some()
+                && self.read_problems.iter().all(Option::is_none),
             blocking_offset: self.delivery.blocking_offset(),
         }
     }

@@ -153,7 +153,7 @@ pub(super) async fn verify(
         Ok((point, checked))
     };
     let (point, checked) = match checked.await {
-        Err(Error::BadObject(what)) => {
+        Err(Error::BadObject(timberline_tier::Flaw { what, .. })) => {
             report(session, vec![pb::PointDamage::default()]).await;
             return Ok(v1::VerifyRestorePointResponse {
                 damage: vec![v1::BackupDamage {
@@ -208,7 +208,7 @@ pub(super) fn suspect((topic, partition): (Uuid, u32), damage: &Damage) -> pb::P
         partition,
         from: offsets.map_or(0, |offsets| offsets.start),
         to: offsets.map_or(0, |offsets| offsets.end),
-        what: String::new(),
+        ..pb::PointDamage::default()
     }
 }
 

@@ -5,6 +5,7 @@
 //! - `brokers`, `operations`, `events`, `backup`: cluster administration.
 //! - `groups`, `transactions`, `queues`: coordinator calls. `registry`: the schema registry.
 //! - `access`: users, ACLs and quotas. `console`: data for the web console.
+//! - `procedures`: previews, and the setup of queues.
 //! - `changes`: how the audit trail describes each call.
 
 pub(super) mod access;
@@ -23,6 +24,7 @@ mod offsets;
 mod operations;
 mod partitions;
 mod placement;
+mod procedures;
 pub(super) mod produce_once;
 pub(super) mod queues;
 mod registry;
@@ -136,6 +138,7 @@ calls! {
     "internal.CreatePlacedTopic" change Audited Create Topic(q.topic.as_ref().map_or("", |topic| &topic.name)), pb::CreatePlacedTopicRequest => v1::CreateTopicResponse, topics::create_placed;
     "internal.AddPlacedPartitions" change Audited Alter Named(q.partitions.as_ref().and_then(|of| of.topic.as_ref())), pb::AddPlacedPartitionsRequest => v1::AddPartitionsResponse, topics::grow_placed;
     "AlterConfig" change Audited AlterConfigs Named(q.topic.as_ref()), v1::AlterConfigRequest => v1::AlterConfigResponse, topics::configure;
+    "PreviewTopicChange" local Reads Describe Visible, v1::PreviewTopicChangeRequest => v1::TopicPreview, procedures::preview;
     "TrimTopic" local Audited Delete Named(q.topic.as_ref()), v1::TrimTopicRequest => v1::TrimTopicResponse, topics::trim;
     "ListTopics" local Reads Describe Visible, v1::ListTopicsRequest => v1::ListTopicsResponse, topics::list;
     "DescribeTopic" local Reads Describe Named(q.topic.as_ref()), v1::DescribeTopicRequest => v1::DescribeTopicResponse, topics::describe;
@@ -205,6 +208,8 @@ calls! {
     // Queues.
     "Receive" local Ordinary Read Group(&q.group_id), v1::ReceiveRequest => v1::ReceiveResponse, queues::consume::receive;
     "Acknowledge" local Ordinary Read Group(&q.group_id), v1::AcknowledgeRequest => v1::AcknowledgeResponse, queues::consume::acknowledge;
+    "CreateQueue" local Ordinary Describe Visible, v1::CreateQueueRequest => v1::QueueSetup, procedures::create_queue;
+    "ConfigureQueue" local Ordinary DescribeConfigs Group(&q.group_id), v1::ConfigureQueueRequest => v1::QueueSetup, procedures::configure_queue;
     "ListQueues" local Reads Describe Visible, v1::ListQueuesRequest => v1::ListQueuesResponse, queues::list;
     "DescribeQueue" local Reads Describe Group(&q.group_id), v1::DescribeQueueRequest => v1::DescribeQueueResponse, queues::describe;
     "DescribeQueueConfig" local Reads DescribeConfigs Group(&q.group_id), v1::DescribeQueueConfigRequest => v1::DescribeConfigResponse, queues::describe_config;

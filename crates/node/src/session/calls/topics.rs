@@ -96,7 +96,11 @@ pub(super) async fn delete(
     request: v1::DeleteTopicRequest,
 ) -> Result<v1::DeleteTopicResponse, ApiError> {
     let node = &session.node;
-    let plan = |table: &_| plan::delete_topic(plan::resolve(table, request.topic.as_ref())?);
+    let plan = |table: &_| {
+        let topic = plan::resolve(table, request.topic.as_ref())?;
+        topic.check_precondition(&request.precondition)?;
+        plan::delete_topic(topic)
+    };
     if request.validate_only {
         node.metadata.check_only(plan)?;
         return Ok(v1::DeleteTopicResponse::default());
@@ -241,6 +245,7 @@ pub(super) async fn configure(
     let keeps = needs_retention_level(node, set)?;
     let plan = |table: &_| {
         let topic = plan::resolve(table, request.topic.as_ref())?;
+        topic.check_precondition(&request.precondition)?;
         plan::alter_config(table, topic, &request.changes, &node.metadata.bounds)
     };
     let topic = plan::resolve(&node.metadata.table(), request.topic.as_ref()).cloned();

@@ -140,6 +140,37 @@ impl Partition {
 }
 
 impl Topic {
+    /// Identifies the topic, its number of partitions and its configuration, on any broker.
+    pub fn precondition(&self) -> String {
+        let config = String::from_iter(
+            self.config
+                .iter()
+                .map(|(key, value)| format!("{key}={value}\n")),
+        );
+        format!(
+            "{}-{}-{:x}",
+            self.id.simple(),
+            self.partitions.len(),
+            xxhash_rust::xxh3::xxh3_64(config.as_bytes())
+        )
+    }
+
+    /// # Errors
+    /// `INVALID_ARGUMENT` unless `expected` is empty or the current precondition.
+    pub fn check_precondition(
+        &self,
+        expected: &str,
+    ) -> Result<(), timberline_proto::error::ApiError> {
+        if expected.is_empty() || expected == self.precondition() {
+            return Ok(());
+        }
+        let message = "the preview is out of date, so nothing was changed; preview again";
+        Err(timberline_proto::error::ApiError::invalid(
+            "precondition",
+            message,
+        ))
+    }
+
     /// The partition with this number.
     pub fn partition(&self, number: i32) -> Option<&Partition> {
         self.partitions.get(usize::try_from(number).ok()?)

@@ -211,6 +211,7 @@ impl Stored {
             workers: status.workers,
             limit: status.limit,
             problem: status.problem,
+            copy_failed: status.copy_failed,
             blocking_offset: status.blocking_offset,
             term: self.header.term.max(self.header.written_term),
             ..v1::QueuePartition::default()

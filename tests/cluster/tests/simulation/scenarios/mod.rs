@@ -12,6 +12,7 @@ mod metadata;
 mod metadata_snapshots;
 mod metrics;
 mod operations;
+mod previews;
 mod queues;
 mod space;
 mod stale_metadata;

@@ -103,7 +103,11 @@ pub(super) async fn explain_queue(
             explain::add_blocking_record(finding, &queue.group_id, (partition, offset), record);
         }
     }
-    if (explanation.findings.iter()).any(|finding| finding.advice.contains("discard")) {
+    if (explanation.findings.iter()).any(|finding| {
+        finding
+            .remedies()
+            .any(|remedy| remedy == timberline_proto::v1::Remedy::DiscardJob)
+    }) {
         let table = session.node.metadata.table();
         let enabled = plan::check_queue_operations_enabled(&table, "discarding records");
         (explanation.notes).extend(

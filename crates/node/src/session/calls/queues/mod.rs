@@ -12,6 +12,7 @@ pub(super) mod redrive;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
+use timberline_proto::causes::COPY_PROBLEM;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, queue_command::Kind};
 use timberline_proto::v1::{self, ConfigSource, TopicRef, topic_ref};
@@ -23,7 +24,6 @@ use timberline_state::queues::settings::{DEAD_LETTER_TOPIC, KEYS};
 use timberline_state::queues::{PARTITIONS, TOPIC};
 
 use super::groups::{calls::check_count, convert, lag};
-use crate::queues::leader::COPY_PROBLEM;
 use crate::queues::monitor::{add_dead_letters, add_lag, add_names};
 use crate::session::confirm::is_known;
 use crate::session::{Operation, Resource, Session};
@@ -368,7 +368,7 @@ pub(super) async fn describe(
         for partition in queue
             .partitions
             .iter_mut()
-            .filter(|at| at.problem.starts_with(COPY_PROBLEM))
+            .filter(|at| at.has_copy_problem())
         {
             partition.problem = COPY_PROBLEM.to_owned();
         }
