@@ -23,6 +23,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
+use timberline_runtime::PastBug;
 use tokio::time::Instant;
 
 use crate::backoff::Backoff;
@@ -534,7 +535,12 @@ pub(crate) fn offsets_item(
     use v1::list_offsets_item::At;
     let at = match at {
         Position::Earliest | Position::Offset(_) => At::Earliest(true),
-        Position::Latest if isolation == Isolation::ReadCommitted => At::Stable(true),
+        Position::Latest
+            if isolation == Isolation::ReadCommitted
+                && !PastBug::StartInsideTransaction.is_injected() =>
+        {
+            At::Stable(true)
+        }
         Position::Latest => At::Latest(true),
         Position::Timestamp(ms) => At::TimestampMs(ms),
     };

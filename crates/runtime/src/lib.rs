@@ -4,13 +4,15 @@
 //! tokio. With it, they are wrappers that behave in the same way until a simulation starts.
 #![forbid(unsafe_code)]
 
+mod past_bugs;
 mod real;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 
+pub use past_bugs::PastBug;
 #[cfg(not(feature = "simulation"))]
 use real as selected;
-pub use selected::{fault_point, net, spawn_blocking_on, sync, thread, wall_time};
+pub use selected::{fault_point, net, read_proc_file, spawn_blocking_on, sync, thread, wall_time};
 #[cfg(feature = "simulation")]
 use simulation as selected;
 

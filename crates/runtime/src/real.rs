@@ -16,6 +16,11 @@ pub fn wall_time() -> SystemTime {
     SystemTime::now()
 }
 
+/// Reads the state of the host or the process.
+pub fn read_proc_file(path: &str) -> Option<String> {
+    std::fs::read_to_string(path).ok()
+}
+
 /// Like [`Handle::spawn_blocking`].
 pub fn spawn_blocking_on<T: Send + 'static>(
     runtime: &Handle,
@@ -31,6 +36,11 @@ pub fn spawn_blocking_on<T: Send + 'static>(
 #[inline]
 pub fn fault_point(_: crate::FaultPoint) -> io::Result<()> {
     Ok(())
+}
+
+#[inline]
+pub(crate) fn injected_bug() -> Option<crate::PastBug> {
+    None
 }
 
 /// Locks and channels that block a thread.

@@ -5,6 +5,8 @@
 mod coroutines;
 pub mod net;
 pub mod sync;
+#[cfg(test)]
+mod tests;
 pub mod thread;
 
 use std::cell::Cell;
@@ -14,12 +16,15 @@ use std::time::{Duration, SystemTime};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use crate::{FaultPoint, real};
+use crate::{FaultPoint, PastBug, real};
 
 /// The decisions that a simulation makes for the host that is running.
 pub trait Environment {
     /// The time by the host's clock.
     fn wall_time(&self) -> SystemTime;
+
+    /// The bug to put back.
+    fn bug(&self) -> Option<PastBug>;
 
     /// May sleep with [`thread::sleep`].
     ///
@@ -37,6 +42,10 @@ pub fn start(environment: &'static dyn Environment) {
     ENVIRONMENT.set(Some(environment));
 }
 
+pub(crate) fn injected_bug() -> Option<PastBug> {
+    ENVIRONMENT.get()?.bug()
+}
+
 fn is_active() -> bool {
     ENVIRONMENT.get().is_some()
 }
@@ -48,13 +57,19 @@ pub fn wall_time() -> SystemTime {
         .map_or_else(real::wall_time, Environment::wall_time)
 }
 
-/// Lets the simulation add a delay or an error.
+/// Reads the state of the host or the process. A simulated host has no such files.
+pub fn read_proc_file(path: &str) -> Option<String> {
+    (!is_active()).then(|| real::read_proc_file(path))?
+}
+
+/// Lets the simulation add a delay or an error, on a simulated thread.
 ///
 /// # Errors
 /// The injected error.
 pub fn fault_point(point: FaultPoint) -> io::Result<()> {
     ENVIRONMENT
         .get()
+        .filter(|_| coroutines::current().is_some())
         .map_or(Ok(()), |environment| environment.fault_point(point))
 }
 

@@ -13,6 +13,8 @@ pub(crate) mod time;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use timberline_runtime::PastBug;
+
 use crate::format::producers::Producers;
 use crate::segments::SegmentList;
 
@@ -79,7 +81,10 @@ impl Records {
     /// acknowledged that trim already.
     pub fn proposed_start(&self) -> i64 {
         let proposed = self.proposed_start.load(Ordering::Acquire);
-        proposed.max(self.segments.log_start())
+        match PastBug::TrimBeforeCrash.is_injected() {
+            true => self.segments.log_start(),
+            false => proposed.max(self.segments.log_start()),
+        }
     }
 
     /// The current bounds. A follower's may lag those of the leader.

@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use timberline_runtime::simulation::Environment;
-use timberline_runtime::{FaultPoint, thread};
+use timberline_runtime::{FaultPoint, PastBug, thread};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use turmoil::{Protocol, Segment, Sim};
@@ -48,6 +48,7 @@ type Command = Box<dyn FnOnce(&mut Sim<'static>)>;
 #[derive(Default)]
 struct World {
     seed: u64,
+    bug: Option<PastBug>,
     addresses: Cell<u8>,
     hosts: RefCell<BTreeMap<IpAddr, HostState>>,
     commands: RefCell<Vec<Command>>,
@@ -91,6 +92,10 @@ impl Environment for World {
         UNIX_EPOCH + Duration::from_millis(start_ms) + elapsed()
     }
 
+    fn bug(&self) -> Option<PastBug> {
+        self.bug
+    }
+
     fn fault_point(&self, point: FaultPoint) -> io::Result<()> {
         let condition = self.condition();
         let (delay_ms, failure_percent) = match point {
@@ -116,11 +121,17 @@ pub struct Trace {
 }
 
 /// Runs `test` to its end in virtual time.
-pub fn run(seed: u64, hashes_packets: bool, test: impl Future<Output = ()> + 'static) -> Trace {
+pub fn run(
+    seed: u64,
+    bug: Option<PastBug>,
+    hashes_packets: bool,
+    test: impl Future<Output = ()> + 'static,
+) -> Trace {
     let world = WORLD.with(|world| {
         *world.get_or_init(|| {
             Box::leak(Box::new(World {
                 seed,
+                bug,
                 ..World::default()
             }))
         })

@@ -93,7 +93,7 @@ impl OwnHost {
         }
         match choose_address(&seeds, listen.peer.port(), source_for) {
             Some(host) => {
-                let table = std::fs::read_to_string(IPV6_ADDRESSES).unwrap_or_default();
+                let table = timberline_runtime::read_proc_file(IPV6_ADDRESSES).unwrap_or_default();
                 Ok(OwnHost(Some(stable_address(host, &table))))
             }
             None => Err(ConfigError::Conflict {
@@ -292,7 +292,7 @@ fn source_for(to: SocketAddr) -> Option<IpAddr> {
 /// with a container's published port, and so does not know that address.
 pub(crate) fn reached_by(peer: SocketAddr, local: SocketAddr) -> Option<IpAddr> {
     static GATEWAYS: LazyLock<Vec<IpAddr>> =
-        LazyLock::new(|| gateways(&std::fs::read_to_string(ROUTES).unwrap_or_default()));
+        LazyLock::new(|| gateways(&timberline_runtime::read_proc_file(ROUTES).unwrap_or_default()));
     let is_through = GATEWAYS.contains(&peer.ip().to_canonical());
     (!is_through).then(|| local.ip().to_canonical())
 }

@@ -3,6 +3,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use timberline_runtime::PastBug;
+
 use super::Shared;
 
 /// The margin is 5 % of the file system, up to this size.
@@ -50,7 +52,10 @@ impl Estimate {
         DiskSpace {
             total_bytes,
             free_bytes: self.free.load(Ordering::Relaxed),
-            margin_bytes: (total_bytes / 20).min(MARGIN_MAX),
+            margin_bytes: match PastBug::NoTrimWhenFull.is_injected() {
+                true => 0,
+                false => (total_bytes / 20).min(MARGIN_MAX),
+            },
         }
     }
 

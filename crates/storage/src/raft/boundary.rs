@@ -5,6 +5,8 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 
+use timberline_runtime::PastBug;
+
 use super::{LogState, RaftLog};
 use crate::error::{Error, Result};
 use crate::files::Shared;
@@ -117,7 +119,10 @@ impl Pins {
     fn defer_deletion(&self, first_index: u64, matches: impl Fn(&SegmentPin) -> bool) -> bool {
         let mut pins = self.pins.iter().filter_map(Weak::upgrade);
         pins.find(|pin| pin.from_index.load(Ordering::Acquire) <= first_index && matches(pin))
-            .inspect(|pin| pin.defers_deletion.store(true, Ordering::Release))
+            .inspect(|pin| {
+                pin.defers_deletion
+                    .store(!PastBug::DeferredDeletion.is_injected(), Ordering::Release)
+            })
             .is_some()
     }
 

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use timberline_runtime::PastBug;
+
 use super::{LogState, RaftLog};
 use crate::bugs::Bug;
 use crate::files::segment::Segment;
@@ -146,7 +148,9 @@ impl RaftLog {
     /// Requests a checkpoint if the last one had to wait for a seal, a commit or an installation to
     /// delete a segment. An idle store would otherwise keep that segment indefinitely.
     pub(super) fn resume_deletion(&self, state: &mut LogState) {
-        if std::mem::take(&mut state.is_deletion_deferred) {
+        if std::mem::take(&mut state.is_deletion_deferred)
+            && !PastBug::DeferredDeletion.is_injected()
+        {
             self.shared.want_checkpoint();
         }
     }

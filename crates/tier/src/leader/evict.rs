@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 
+use timberline_runtime::PastBug;
 use timberline_storage::{Ages, EvictedSummary, ObjectId, TierPointer};
 
 use super::{Leader, Policy, Step};
@@ -94,7 +95,9 @@ impl Leader {
         let known = self.eviction.compacted.filter(|(at, _)| *at == state.index);
         let (_, fresh) = *(self.eviction.compacted)
             .insert(known.unwrap_or_else(|| (state.index, bucket.next_id(self.term))));
-        let below = match bucket.has_bug(Bug::EvictUncompacted) {
+        let below = match bucket.has_bug(Bug::EvictUncompacted)
+            || PastBug::EvictUncompacted.is_injected()
+        {
             true => 0,
             false => state.decision.goal.compact_below,
         };

@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use timberline_runtime::PastBug;
 use timberline_storage::{Ages, TierPointer, is_expired};
 
 use super::{Leader, Policy};
@@ -78,7 +79,9 @@ impl Leader {
         let log = &self.remote.log;
         let offsets = log.segments().log_start()..log.segments().local_start();
         let (_, local_bytes) = log.records().bytes_from(offsets.end);
-        match self.remote.objects.bucket.has_bug(Bug::CountBackup) {
+        match self.remote.objects.bucket.has_bug(Bug::CountBackup)
+            || PastBug::BackupInRetention.is_injected()
+        {
             true => (offsets.start..log.tier().pointer.uploaded, local_bytes),
             false => (offsets, local_bytes),
         }

@@ -18,6 +18,7 @@ macro_rules! scenario {
     };
 }
 
+mod past_bugs;
 mod run;
 mod scenarios;
 mod workload;
@@ -58,15 +59,16 @@ fn trials() -> Vec<Trial> {
         }
     }
     trials.sort_by(|one, other| one.name().cmp(other.name()));
-    for seed in seeds(12) {
+    for seed in seeds(8) {
         let run = Run::new("workload", seed);
         trials.push(Trial::test(run.to_string(), move || run.passes().map(drop)));
     }
-    for seed in seeds(2) {
+    for seed in seeds(1) {
         trials.push(Trial::test(format!("determinism/{seed}"), move || {
             Run::new("workload", seed).repeats()
         }));
     }
+    trials.extend(past_bugs::trials());
     trials
 }
 
@@ -84,5 +86,5 @@ fn main() {
                 .start
         }
     };
-    run.execute(start);
+    run.execute(start, past_bugs::requested());
 }

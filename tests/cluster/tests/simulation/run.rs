@@ -10,6 +10,7 @@ use libtest_mimic::Failed;
 use mad_turmoil_rand::SeedableRng;
 use mad_turmoil_rand::rngs::StdRng;
 use tempfile::TempDir;
+use timberline_runtime::PastBug;
 use timberline_test_cluster::simulation;
 use tracing_subscriber::filter::{Targets, filter_fn};
 use tracing_subscriber::fmt::format::Writer;
@@ -18,13 +19,13 @@ use tracing_subscriber::prelude::*;
 /// The number of log lines that a failure shows.
 const REPORTED_LINES: usize = 40;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Half an hour. This program has no real clock, so it counts its sleeps.
-const POLLS_MAX: u32 = 180_000;
+/// Ten minutes. This program has no real clock, so it counts its sleeps.
+const POLLS_MAX: u32 = 60_000;
 
 pub(crate) struct Run {
     pub(crate) name: String,
     seed: u64,
-    variables: Vec<(&'static str, &'static str)>,
+    variables: Vec<(&'static str, String)>,
 }
 
 impl fmt::Display for Run {
@@ -60,6 +61,11 @@ impl Run {
         }
     }
 
+    pub(crate) fn with(mut self, variable: &'static str, value: String) -> Run {
+        self.variables.push((variable, value));
+        self
+    }
+
     /// The run that this process must execute.
     pub(crate) fn requested() -> Option<Run> {
         let run = std::env::var("SIM_RUN").ok()?;
@@ -68,7 +74,7 @@ impl Run {
     }
 
     /// Runs in this process. A panic on any host ends it.
-    pub(crate) fn execute(self, start: fn() -> LocalBoxFuture<'static, ()>) {
+    pub(crate) fn execute(self, start: fn() -> LocalBoxFuture<'static, ()>, bug: Option<PastBug>) {
         let files = temporary_directory();
         std::env::set_current_dir(&files).unwrap();
         let (print_panic, path) = (std::panic::take_hook(), files.path().to_owned());
@@ -89,7 +95,7 @@ impl Run {
         // This thread has already seeded its hash tables from the operating system.
         let thread = std::thread::Builder::new().stack_size(64 << 20);
         let trace = thread
-            .spawn(move || simulation::run(self.seed, hashes_packets, start()))
+            .spawn(move || simulation::run(self.seed, bug, hashes_packets, start()))
             .unwrap()
             .join()
             .unwrap();
@@ -115,7 +121,7 @@ impl Run {
 
     /// Checks that two runs have the same log and the same packets.
     pub(crate) fn repeats(mut self) -> Result<(), Failed> {
-        self.variables.push(("SIM_HASH_PACKETS", "1"));
+        self = self.with("SIM_HASH_PACKETS", "1".to_owned());
         let (first, second) = (self.passes()?, self.passes()?);
         match first
             .lines()
@@ -149,7 +155,9 @@ impl Run {
         let log = std::fs::File::create(log)?;
         let mut child = Command::new(std::env::current_exe()?)
             .env("SIM_RUN", self.to_string())
-            .envs(self.variables.iter().copied())
+            // A backtrace would displace the end of the log.
+            .env_remove("RUST_BACKTRACE")
+            .envs(self.variables.iter().cloned())
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()?;

@@ -232,7 +232,7 @@ impl Clock {
 
 /// The host's uptime including suspends, if available.
 fn host_uptime_ms() -> Option<i64> {
-    let text = std::fs::read_to_string("/proc/uptime").ok()?;
+    let text = timberline_runtime::read_proc_file("/proc/uptime")?;
     let seconds: f64 = text.split_whitespace().next()?.parse().ok()?;
     Some((seconds * 1000.0) as i64)
 }

@@ -21,7 +21,7 @@ const REQUEST_OVERHEAD: u64 = 1 << 20;
 
 /// The process's memory limit in bytes, if any: the lowest limit among its cgroups.
 pub fn memory_limit() -> Option<u64> {
-    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+    let groups = timberline_runtime::read_proc_file("/proc/self/cgroup")?;
     limit_below(Path::new("/sys/fs/cgroup"), &groups)
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use timberline_proto::internal as pb;
+use timberline_runtime::PastBug;
 use timberline_state::metadata::table::id_bytes;
 use timberline_storage::{Obsolete, RaftLog, TierState};
 use uuid::Uuid;
@@ -21,7 +22,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn run_pass(replicas: &LocalReplicas) {
     let topology = &replicas.topology;
-    let Some(peers) = topology.peers() else {
+    let Some(peers) = topology
+        .peers()
+        .filter(|_| !PastBug::NoTrimWhenFull.is_injected())
+    else {
         return;
     };
     let is_full = topology.is_disk_full(topology.me());
@@ -88,7 +92,7 @@ pub(crate) fn respond(topology: &Topology, request: &pb::ObsoleteRequest) -> pb:
             topology.hosted(Uuid::from_slice(&wanted.topic_id).ok()?, wanted.partition)?;
         let lead = partition.leader_state();
         let log = (lead.is_local && lead.term == wanted.term).then_some(&partition.log)?;
-        if wanted.blocks_commit {
+        if wanted.blocks_commit && !PastBug::BlockedTrim.is_injected() {
             log.apply_blocked_trims();
         }
         let obsolete = log.obsolete();

@@ -9,6 +9,7 @@ use timberline_replica::{
     Acked, CatchUp, Election, Fault, Host, LeaderState, OfferedSnapshot, Progress, Reason,
     Rejection,
 };
+use timberline_runtime::PastBug;
 use timberline_storage::{ColdRead, ReplicaId};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -101,7 +102,7 @@ impl Host for ShardContext {
     }
 
     fn has_agreed_time(&self) -> bool {
-        self.clock.is_agreed()
+        self.clock.is_agreed() || PastBug::UnagreedDelay.is_injected()
     }
 
     fn may_vote(&self) -> bool {

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use timberline_client::{Client, Position};
+use timberline_client::{Client, ConfigChange, Position};
 use timberline_test_cluster::rack;
 
-use super::context::{Context, connect, ensure, retry};
+use super::context::{Context, Feature, connect, ensure, retry};
 use super::history::{History, number, offset, read, value};
 
 pub(super) const TOPIC: &str = "table";
-const VALUE_BYTES: usize = 400;
 
 /// Each key changes half as often as the previous one, so some keys have only old records.
 fn key(number: usize) -> u32 {
@@ -29,10 +28,16 @@ pub(super) async fn run(context: &Context) {
     ];
     context.create(TOPIC, 1, &settings).await;
     let (producer, history) = (context.producer().await, context.history(TOPIC, 0));
+    // Backup uploads large records as objects, and keeps small ones in its packs.
+    let value_bytes = if rand::random_ratio(1, 4) {
+        50_000
+    } else {
+        400
+    };
     let write = async || {
         history
             .write_with(&producer, |number, mut record| {
-                record.value = (!is_deletion(number)).then(|| value(number, VALUE_BYTES).into());
+                record.value = (!is_deletion(number)).then(|| value(number, value_bytes).into());
                 record.with_key(key(number).to_string())
             })
             .await
@@ -51,14 +56,39 @@ pub(super) async fn run(context: &Context) {
         )
     })
     .await;
+    if context.has(Feature::Tiering) {
+        evict(context, history.end()).await;
+    }
     for broker in context.brokers() {
         let client = connect(&context.addresses, Some(rack(broker))).await;
-        assert_eq!(
-            check(history, &client, TOPIC).await,
-            0,
-            "INV-13: broker {broker} serves superseded values"
-        );
+        // A follower compacts a moment after its leader.
+        retry("INV-13, INV-17: superseded values disappear", async || {
+            ensure(check(history, &client, TOPIC).await == 0, broker)
+        })
+        .await;
     }
+}
+
+/// A compacted topic can be tiered once its compaction is turned off.
+async fn evict(context: &Context, end: i64) {
+    for (key, value) in [
+        ("cleanup.policy", "delete"),
+        ("remote.storage.enable", "true"),
+    ] {
+        let change = [ConfigChange::set(key, value)];
+        retry("a setting changes", async || {
+            context.admin.alter_config(TOPIC, &change, false).await
+        })
+        .await;
+    }
+    retry("the compacted records are evicted", async || {
+        let tier = context.admin.describe_storage(TOPIC).await?.tier;
+        ensure(
+            tier.iter().any(|status| status.local_start_offset >= end),
+            &tier,
+        )
+    })
+    .await;
 }
 
 /// Checks that a topic has the last value of each key before its end. Returns the number of superseded records.

@@ -72,6 +72,8 @@ pub(super) struct Context {
     pub(super) disks: RefCell<BTreeMap<i32, FaultDisk>>,
     pub(super) histories: RefCell<BTreeMap<(&'static str, i32), &'static History>>,
     pub(super) has_faults: Cell<bool>,
+    /// Makes all brokers crash at once.
+    pub(super) outage: tokio::sync::Notify,
 }
 
 impl Context {
@@ -91,6 +93,7 @@ impl Context {
             ),
             histories: RefCell::default(),
             has_faults: Cell::new(true),
+            outage: Default::default(),
         }))
     }
 
@@ -106,6 +109,13 @@ impl Context {
     pub(super) async fn continues_after(&self, ms: RangeInclusive<u64>) -> bool {
         pause(ms).await;
         self.has_faults.get()
+    }
+
+    /// Sometimes tests that what has just been confirmed is durable, with a chance of 1 in `rarity`.
+    pub(super) fn confirmed(&self, rarity: u32) {
+        if rand::random_ratio(1, rarity) {
+            self.outage.notify_waiters();
+        }
     }
 
     pub(super) fn history(&self, topic: &'static str, partition: i32) -> &'static History {

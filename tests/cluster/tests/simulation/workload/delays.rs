@@ -58,6 +58,7 @@ async fn deliver(context: &Context, topic: &'static str, topic_delay: Option<Dur
     let write = async {
         while context.continues_after(0..=800).await {
             let _ = send().await;
+            context.confirmed(40);
         }
         retry("a delayed record is acknowledged", &send).await;
         retry("every delayed record arrives", async || {

@@ -10,6 +10,7 @@ use rand::seq::IndexedRandom;
 use timberline_storage::disk::{Disk, FaultDisk};
 use timberline_test_cluster::simulation::{CLIENTS, Condition, change, elapsed};
 use timberline_test_cluster::{Cluster, Member};
+use tokio::time::timeout;
 
 use super::context::{Context, Feature, pause, retry};
 use super::history::History;
@@ -17,11 +18,13 @@ use super::retention::trim;
 
 /// The time at which the faults end.
 const END: Duration = Duration::from_secs(20);
+/// Shorter than the timeout of the applications, which wait for the same space.
+const TRIM_TIMEOUT: Duration = Duration::from_secs(90);
 const FILLER_BYTES: usize = 250_000;
 
 /// Pauses, but not beyond the end. Returns whether another fault may begin.
 async fn wait(ms: RangeInclusive<u64>) -> bool {
-    let _ = tokio::time::timeout(END.saturating_sub(elapsed()), pause(ms)).await;
+    let _ = timeout(END.saturating_sub(elapsed()), pause(ms)).await;
     elapsed() < END
 }
 
@@ -87,7 +90,7 @@ async fn degrade(
             change(*host, |condition| set(condition, true));
             tracing::info!(%host, ?fault, "fault");
         }
-        wait(500..=8000).await;
+        wait(500..=pick(&[4000, 30_000])).await;
         hosts
             .iter()
             .for_each(|host| change(*host, |condition| set(condition, false)));
@@ -96,7 +99,13 @@ async fn degrade(
 }
 
 async fn crash(context: &Context, member: &mut Member) {
-    while context.has(Feature::Crashes) && wait(500..=16_000).await {
+    let is_due = async || {
+        tokio::select! {
+            continues = wait(500..=16_000) => continues,
+            () = context.outage.notified() => true,
+        }
+    };
+    while context.has(Feature::Crashes) && is_due().await {
         assert_eq!(member.broker().given_up(), None);
         let how = pick(&["stop", "kill", "power loss", "power loss"]);
         tracing::info!(broker = member.id, how, "fault");
@@ -192,11 +201,16 @@ async fn fill_disks(context: &Context) {
     })
     .await;
     while history.write(&producer, FILLER_BYTES).await {}
-    retry("a full cluster is trimmed", async || {
+    let trimmed = retry("a trim is committed", async || {
         trim(context, "filler", None).await
-    })
-    .await;
-    context.await_size_on_disk("filler", 3 << 19).await;
+    });
+    timeout(TRIM_TIMEOUT, trimmed)
+        .await
+        .expect("a full cluster is trimmed");
+    let freed = context.await_size_on_disk("filler", 3 << 19);
+    timeout(TRIM_TIMEOUT, freed)
+        .await
+        .expect("a full cluster is trimmed, and deleted records leave the disks");
     tracing::info!(fault = ?Feature::FullDisks, "a fault ends");
     resize_disks(context, |_| None).await;
 }

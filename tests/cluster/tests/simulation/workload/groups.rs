@@ -104,6 +104,7 @@ async fn consume(context: &Context, progress: &[Progress]) {
                     Ok(()) => committed.set(committed.get().max(next)),
                     Err(_) => break,
                 }
+                context.confirmed(200);
             }
         }
         if rand::random() {

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use timberline_client::{ConfigChange, DEAD_LETTER_TOPIC, QueueOptions, QueueRecord};
+use timberline_client::{ConfigChange, NewQueue, QueueOptions, QueueRecord};
 
 use super::context::{Context, ensure, pause, receive, retry};
 use super::history::{number, read, value};
@@ -22,19 +22,21 @@ fn is_invalid(job: usize) -> bool {
 
 pub(super) async fn run(context: &Context) {
     context.create(TOPIC, 1, &[]).await;
-    context.create(DEAD_LETTERS, 1, &[]).await;
     let is_ordered = rand::random();
     let settings = [
-        (DEAD_LETTER_TOPIC, DEAD_LETTERS),
-        ("share.auto.offset.reset", "earliest"),
         ("share.delivery.count.limit", "1000"),
         ("share.ordering", if is_ordered { "key" } else { "none" }),
         ("share.record.lock.duration.ms", "2000"),
         ("share.retry.backoff.ms", "200"),
     ];
-    let settings = settings.map(|(key, value)| ConfigChange::set(key, value));
-    retry("the queue is configured", async || {
-        context.admin.alter_queue_config(QUEUE, &settings).await
+    let mut queue = NewQueue::default();
+    queue.topics = vec![TOPIC.to_owned()];
+    queue.settings.changes = settings
+        .map(|(key, value)| ConfigChange::set(key, value))
+        .into();
+    queue.settings.dead_letter_topic = Some(DEAD_LETTERS.to_owned());
+    retry("the queue is created", async || {
+        context.admin.create_queue(QUEUE, queue.clone()).await
     })
     .await;
 
@@ -134,6 +136,7 @@ async fn work(context: &Context, finished: &Finished, is_ordered: bool) -> ! {
                 assert_eq!(unfinished, None, "job {job} has overtaken one with its key");
             }
             process(record, finished).await;
+            context.confirmed(200);
         }
         if rand::random() {
             worker.close().await;

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use rand::seq::IndexedRandom;
-use timberline_client::{Client, ClusterRestore, Position, RestorePoint, TopicRestore};
+use timberline_client::{Client, ClusterRestore, Position, Reason, RestorePoint, TopicRestore};
 use timberline_test_cluster::simulation::elapsed;
 
 use super::context::{Attempt, Context, Feature, ensure, pause, retry};
@@ -55,7 +55,10 @@ async fn restore_topic(context: &Context, (point, window): &Taken) {
     let mut request = TopicRestore::new(events::TOPIC, "restored");
     (request.number, request.download) = (Some(point.number), rand::random());
     retry("a topic is restored", async || {
-        context.admin.restore_topic(request.clone()).await
+        match context.admin.restore_topic(request.clone()).await {
+            Err(error) if error.reason() != Some(Reason::TopicExists) => Err(error),
+            _ => Ok(()),
+        }
     })
     .await;
     let mut window = window.clone();

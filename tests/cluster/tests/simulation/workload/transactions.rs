@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use timberline_client::{
-    Client, ConsumedRecord, GroupConsumer, ProducerOptions, ProducerRecord, TransactionOptions,
-    TransactionalProducer,
+    Client, ConsumedRecord, GroupConsumer, Position, ProducerOptions, ProducerRecord,
+    TransactionOptions, TransactionalProducer,
 };
 
 use super::context::{Attempt, Context, pause, receive, retry};
@@ -15,36 +15,49 @@ use super::{events, groups};
 pub(super) const TOPIC: &str = "copies";
 pub(super) const GROUP: &str = "copiers";
 
-/// Whether each transaction may have committed.
-type Transactions = RefCell<Vec<bool>>;
+/// The first value of each transaction, once it may have committed.
+type Transactions = RefCell<Vec<Option<String>>>;
 
 pub(super) async fn run(context: &Context) {
     context.create(TOPIC, 2, &[]).await;
     let transactions = Transactions::default();
-    let follow = async {
-        let mut consumer = consumer(&context.client, TOPIC, 0).await;
-        loop {
-            if let Some(record) = receive(consumer.recv()).await {
-                let [transaction, ..] = parse(&record);
-                assert!(
-                    transactions.borrow()[transaction],
-                    "an uncommitted record is visible: {record:?}"
-                );
-            }
-        }
-    };
     let copied = retry("every event is copied", async || {
         groups::ensure_complete(context, groups::committed(context, GROUP).await?)
     });
     tokio::select! {
         () = copied => {}
-        () = follow => {}
+        () = follow(context, &transactions) => {}
         () = copy(context, &transactions) => {}
     }
     assert_eq!(
         count_copies(&context.client).await,
         events::histories(context).map(|history| history.end())
     );
+}
+
+/// Reads committed records as they arrive, and sometimes skips to the end.
+async fn follow(context: &Context, transactions: &Transactions) {
+    let (mut consumer, mut previous) = (consumer(&context.client, TOPIC, 0).await, None);
+    loop {
+        if let Some(record) = receive(consumer.recv()).await {
+            let [number, ..] = parse(&record);
+            let first = transactions.borrow()[number].clone();
+            assert!(
+                first.is_some(),
+                "an uncommitted record is visible: {record:?}"
+            );
+            let is_first = record.value == first.map(Into::into);
+            assert!(
+                previous.replace(number) == Some(number) || is_first,
+                "a reader starts inside a transaction: {record:?}"
+            );
+        } else if rand::random_ratio(1, 10) {
+            retry("a consumer seeks", async || {
+                consumer.seek(TOPIC, 0, Position::Latest).await
+            })
+            .await;
+        }
+    }
 }
 
 /// The transaction's number, and the original's partition and offset.
@@ -98,6 +111,7 @@ async fn copy(context: &Context, transactions: &Transactions) {
             if let Err(error) = copy_some(&mut producer, &mut member, transactions).await {
                 break error;
             }
+            context.confirmed(100);
         };
         tracing::info!(%error, "restarting the copier");
     }
@@ -108,21 +122,22 @@ async fn copy_some(
     member: &mut GroupConsumer,
     transactions: &Transactions,
 ) -> Attempt {
-    let (number, mut transaction) = (transactions.borrow().len(), producer.transaction().await?);
-    transactions.borrow_mut().push(false);
-    let (mut count, began) = (0, tokio::time::Instant::now());
+    let mut transaction = producer.transaction().await?;
+    let number = transactions.borrow().len();
+    transactions.borrow_mut().push(None);
+    let (mut first, began) = (None, tokio::time::Instant::now());
     while began.elapsed() < Duration::from_millis(500)
         && let Some(record) = receive(member.recv()).await
     {
-        count += 1;
         for partition in 0..2 {
             let value = format!("{number} {} {}", record.partition, record.offset);
+            first.get_or_insert_with(|| value.clone());
             transaction
                 .send(ProducerRecord::value(TOPIC, value).with_partition(partition))
                 .await?;
         }
     }
-    if count == 0 {
+    if first.is_none() {
         return Ok(transaction.abort().await?);
     }
     transaction.commit_offsets(member).await?;
@@ -138,7 +153,7 @@ async fn copy_some(
             member.rewind().await?;
         }
         _ => {
-            transactions.borrow_mut()[number] = true;
+            transactions.borrow_mut()[number] = first;
             transaction.commit().await?;
         }
     }
