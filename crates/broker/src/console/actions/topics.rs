@@ -9,7 +9,7 @@ use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
 use super::command::Command;
-use super::{Report, count};
+use super::{Report, check_unchanged, count};
 use crate::console::topics::{by_name, find_topic, queues_of};
 
 #[derive(Deserialize)]
@@ -67,7 +67,7 @@ pub(super) fn previewed(
 /// Refers to a topic that is unchanged since its preview. An older controller does not check that.
 fn unchanged(cluster: &Overview, name: &str, precondition: &str) -> Result<v1::TopicRef, ApiError> {
     let topic = find_topic(cluster, name)?;
-    topic.check_precondition(precondition)?;
+    check_unchanged(&json!(precondition), &json!(topic.precondition()))?;
     previewed(cluster, name, topic.id.as_bytes())
 }
 
