@@ -72,9 +72,44 @@ fn trials() -> Vec<Trial> {
     trials
 }
 
+/// The options and the filters. Rust's harness takes many filters, but libtest-mimic only one.
+fn arguments() -> (Arguments, Vec<String>) {
+    const WITH_VALUE: [&str; 6] = [
+        "--test-threads",
+        "--skip",
+        "--color",
+        "--format",
+        "--logfile",
+        "-Z",
+    ];
+    let (mut options, mut filters, mut is_value) = (Vec::new(), Vec::new(), true);
+    for word in std::env::args() {
+        let is_option = is_value || word.starts_with('-');
+        is_value = WITH_VALUE.contains(&word.as_str());
+        if is_option {
+            options.push(word)
+        } else {
+            filters.push(word)
+        }
+    }
+    (Arguments::from_iter(options), filters)
+}
+
 fn main() {
     let Some(run) = Run::requested() else {
-        libtest_mimic::run(&Arguments::from_args(), trials()).exit();
+        let (arguments, filters) = arguments();
+        let matches = |name: &str, filter: &String| {
+            if arguments.exact {
+                name == filter
+            } else {
+                name.contains(filter)
+            }
+        };
+        let mut trials = trials();
+        trials.retain(|trial| {
+            filters.is_empty() || filters.iter().any(|filter| matches(trial.name(), filter))
+        });
+        libtest_mimic::run(&arguments, trials).exit();
     };
     let start: fn() -> LocalBoxFuture<'static, ()> = match run.name.as_str() {
         "workload" => || Box::pin(workload::run()),
