@@ -292,10 +292,10 @@ impl Transaction<'_> {
     ///
     /// # Errors
     /// [`Error::InvalidOption`] if auto-commit is enabled; `MEMBER_FENCED` or `NOT_ASSIGNED` if
-    /// partitions were reassigned, in which case abort the transaction; or the request fails.
+    /// a partition was revoked or lost since its records were returned, even if it has been assigned
+    /// again; or the request fails. In the latter cases, the transaction can only be aborted.
     pub async fn commit_offsets(&mut self, consumer: &GroupConsumer) -> Result<()> {
-        let offsets = consumer.commit_request(None)?;
-        self.add_offsets(offsets).await
+        self.add_consumer_offsets(consumer, None).await
     }
 
     /// Like [`commit_offsets`](Self::commit_offsets), with explicit offsets.
@@ -308,12 +308,12 @@ impl Transaction<'_> {
         offsets: impl IntoIterator<Item = OffsetCommit>,
     ) -> Result<()> {
         let offsets = offsets.into_iter().collect();
-        let offsets = consumer.commit_request(Some(offsets))?;
-        self.add_offsets(offsets).await
+        self.add_consumer_offsets(consumer, Some(offsets)).await
     }
 
     /// Like [`commit_these_offsets`](Self::commit_these_offsets), for a task without access to the
-    /// consumer. `member` is the current value of [`GroupConsumer::membership`].
+    /// consumer. `member` is the current value of [`GroupConsumer::membership`]. The caller must abort
+    /// the transaction if the member has lost a partition since it returned the records.
     ///
     /// Cancel-safe, but the offsets may have been added.
     ///
@@ -337,6 +337,23 @@ impl Transaction<'_> {
             items: offsets.into_iter().map(item).collect(),
         };
         self.add_offsets(offsets).await
+    }
+
+    async fn add_consumer_offsets(
+        &mut self,
+        consumer: &GroupConsumer,
+        offsets: Option<Vec<OffsetCommit>>,
+    ) -> Result<()> {
+        let added = self
+            .add_offsets(consumer.commit_request(offsets.clone())?)
+            .await;
+        let confirmed = consumer.confirm_offsets(offsets.as_deref());
+        added?;
+        confirmed.inspect_err(|error| {
+            // Only the end of a used transaction clears its failure.
+            self.producer.is_used.store(true, Ordering::Release);
+            self.producer.producer.shared().record_failure(error);
+        })
     }
 
     async fn add_offsets(&mut self, offsets: v1::CommitRequest) -> Result<()> {

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use timberline_record::{Limits, Records};
 use tokio::sync::{mpsc, watch};
@@ -42,6 +42,8 @@ pub(crate) struct Slot {
     pub(crate) position: i64,
     /// The position that remains to be resolved.
     from: Option<Position>,
+    /// Whether records were returned since the last seek or commit of the position.
+    pub(crate) has_uncommitted: AtomicBool,
     pub(crate) progress: Arc<Progress>,
 }
 
@@ -148,6 +150,7 @@ impl Reader {
                         partition: begin.partition,
                         position: -1,
                         from: None,
+                        has_uncommitted: AtomicBool::new(false),
                         progress: begin.progress,
                     });
                     at
@@ -155,6 +158,7 @@ impl Reader {
             };
             let slot = &mut self.slots[at];
             slot.topic_id = begin.topic_id;
+            *slot.has_uncommitted.get_mut() = false;
             (slot.position, slot.from) = match begin.from {
                 Position::Offset(offset) => (offset, None),
                 position => (-1, Some(position)),
@@ -291,6 +295,7 @@ impl Reader {
                 Some(Ok(record)) if record.offset < current.batch.from => {}
                 Some(Ok(record)) => {
                     slot.position = record.offset + 1;
+                    *slot.has_uncommitted.get_mut() = true;
                     self.processing = Some(current.slot_index);
                     let record =
                         ConsumedRecord::new(&slot.topic, slot.topic_id, slot.partition, record);
@@ -322,6 +327,7 @@ impl Reader {
             return None;
         }
         slot.position = rest.next_offset();
+        *slot.has_uncommitted.get_mut() = true;
         self.processing = Some(current.slot_index);
         Some(rest)
     }
@@ -360,6 +366,7 @@ impl Reader {
     pub(crate) async fn take_next(&mut self) -> Result<RecordBatch> {
         let (at, batch) = self.next_batch().await?;
         self.slots[at].position = batch.next_offset();
+        *self.slots[at].has_uncommitted.get_mut() = true;
         self.processing = Some(at);
         Ok(batch)
     }

@@ -32,6 +32,8 @@ pub(crate) struct Progress {
     pub(crate) processed: AtomicI64,
     /// Set by a seek, to allow the next commit to lower the offset.
     pub(crate) rewound: AtomicBool,
+    /// Whether the member has given up or lost the partition. A later assignment has its own `Progress`.
+    pub(crate) is_unassigned: AtomicBool,
 }
 
 impl Default for Progress {
@@ -40,6 +42,7 @@ impl Default for Progress {
             high_watermark: AtomicI64::new(-1),
             processed: AtomicI64::new(-1),
             rewound: AtomicBool::new(false),
+            is_unassigned: AtomicBool::new(false),
         }
     }
 }

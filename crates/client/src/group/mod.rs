@@ -18,6 +18,7 @@ pub(crate) mod shared;
 mod simulation;
 mod starts;
 mod stream;
+mod transactional;
 pub(crate) mod types;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -39,6 +40,7 @@ use core::TopicIdPartition;
 use listener::ListenerHandle;
 use options::check_subscription;
 use shared::{Command, Commands, Mailbox, Start};
+use transactional::Abandoned;
 
 pub use crate::group::rebalance::ListenerFuture;
 pub use crate::group::rebalance::RebalanceListener;
@@ -108,6 +110,7 @@ pub struct GroupConsumer {
     /// Per-partition errors not yet returned to the application.
     failures: VecDeque<Error>,
     ended: Option<Ended>,
+    abandoned: Abandoned,
 }
 
 struct Ended {
@@ -160,6 +163,7 @@ impl GroupConsumer {
             starting: BTreeMap::new(),
             failures: VecDeque::new(),
             ended: None,
+            abandoned: Abandoned::default(),
         }
     }
 
@@ -239,6 +243,7 @@ impl GroupConsumer {
     /// Records a poll and marks previously returned records as processed.
     fn begin_poll(&mut self) -> Result<()> {
         self.mailbox.polls.begin();
+        self.abandoned.forget_checked();
         self.reader()?.mark_processed();
         let Some(ended) = &mut self.ended else {
             return Ok(());
@@ -259,6 +264,12 @@ impl GroupConsumer {
                 .changes
                 .values()
                 .filter_map(|entry| entry.stop.as_ref());
+            for slot in stops
+                .clone()
+                .filter_map(|entry| reader.slot(&entry.topic, entry.partition))
+            {
+                self.abandoned.add_if_uncommitted(slot);
+            }
             reader.remove(stops.map(|entry| (&*entry.topic, entry.partition)));
             let mut begins: Vec<PartitionStart> = Vec::new();
             for (tp, change) in mail.changes {
@@ -332,6 +343,9 @@ impl GroupConsumer {
 
     /// Starts committing the offsets of all returned records. Awaiting the result is optional.
     pub fn commit_async(&mut self) -> PendingCommit {
+        for slot in self.slots() {
+            slot.has_uncommitted.store(false, Ordering::Relaxed);
+        }
         self.committer.commit_async(self.positions())
     }
 
@@ -360,33 +374,6 @@ impl GroupConsumer {
     /// Returns a cloneable handle for committing from other tasks.
     pub fn committer(&self) -> Committer {
         self.committer.clone()
-    }
-
-    /// Builds a transactional commit of `offsets`, or of the current positions if `None`.
-    pub(crate) fn commit_request(
-        &self,
-        offsets: Option<Vec<OffsetCommit>>,
-    ) -> Result<v1::CommitRequest> {
-        if self.auto_commit {
-            return Err(Error::InvalidOption {
-                option: "auto_commit",
-                message: "must be None for a consumer whose offsets are committed in transactions"
-                    .to_owned(),
-            });
-        }
-        let item = |entry: OffsetCommit| {
-            let slot = self.slot(&entry.topic, entry.partition);
-            let slot = slot.ok_or_else(|| not_assigned(&entry.topic, entry.partition))?;
-            Ok(entry.into_member_item(by_id(slot.topic_id)))
-        };
-        let offsets = offsets.unwrap_or_else(|| self.positions());
-        let state = self.state.borrow();
-        Ok(v1::CommitRequest {
-            group_id: self.group.clone(),
-            member_id: Some(state.member_id.clone().unwrap_or_default()),
-            member_epoch: Some(state.epoch),
-            items: offsets.into_iter().map(item).collect::<Result<_>>()?,
-        })
     }
 
     /// Returns the current position of each partition.
@@ -483,6 +470,7 @@ impl GroupConsumer {
     /// `CONCURRENT_TRANSACTIONS` while an open transaction has offsets for these partitions, or a
     /// request fails.
     pub async fn rewind(&mut self) -> Result<()> {
+        self.abandoned = Abandoned::default();
         let read: Vec<([u8; 16], Arc<str>, i32)> = self
             .slots()
             .iter()

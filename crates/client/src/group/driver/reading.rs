@@ -1,6 +1,7 @@
 //! Handles assigned, revoked and lost partitions.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use tokio::sync::mpsc;
@@ -242,11 +243,17 @@ impl Driver {
         };
         let release = self.releases.swap_remove(at);
         for tp in &release.parts {
-            self.reading.remove(tp);
+            self.unassign(tp);
             self.commits.set_committed(*tp, None);
         }
         self.core.released(Instant::now(), &release.parts);
         true
+    }
+
+    fn unassign(&mut self, tp: &TopicIdPartition) {
+        if let Some(held) = self.reading.remove(tp) {
+            held.progress.is_unassigned.store(true, Ordering::Release);
+        }
     }
 
     pub(super) fn lose(&mut self, parts: &[TopicIdPartition], why: &Error) {
@@ -259,7 +266,7 @@ impl Driver {
         }
         self.commits.remove_partitions(parts, why);
         for tp in parts {
-            self.reading.remove(tp);
+            self.unassign(tp);
         }
         if let Some(listening) = &self.listener {
             listening.lost(named);

@@ -225,3 +225,97 @@ async fn a_producer_that_was_replaced_or_took_too_long_commits_nothing() {
     next.commit().await.unwrap();
     assert_eq!(committed(&client, "t", 0).await, ["first", "next"]);
 }
+
+/// A member that has received the one record of each of two partitions.
+async fn member_with_records(cluster: &Cluster, client: &Client) -> (GroupConsumer, GroupOptions) {
+    cluster.topic("in", 2, 1).await;
+    cluster.topic("out", 1, 1).await;
+    let group = GroupOptions::new("copies")
+        .topics(["in"])
+        .auto_commit(None)
+        .session_timeout(Duration::from_secs(3));
+    let mut member = client.group_consumer(group.clone()).await.unwrap();
+    let writer = client.producer(ProducerOptions::default()).await.unwrap();
+    for partition in 0..2 {
+        let delivery = writer.send(record("in", partition, "v")).await.unwrap();
+        delivery.await.unwrap();
+        member.recv().await.unwrap();
+    }
+    (member, group)
+}
+
+async fn commit_value(
+    copier: &mut TransactionalProducer,
+    member: &GroupConsumer,
+    value: Option<&str>,
+) -> Result<(), Option<Reason>> {
+    let mut transaction = copier.transaction().await.unwrap();
+    if let Some(value) = value {
+        transaction.send(record("out", 0, value)).await.unwrap();
+    }
+    let added = transaction.commit_offsets(member).await;
+    assert_eq!(transaction.commit().await, added);
+    added.map_err(|error| error.reason())
+}
+
+async fn expect_abort(client: &Client, mut member: GroupConsumer) {
+    let mut copier = producer(client, "copier").await;
+    for value in [Some("stale"), Some("retried"), None] {
+        assert_eq!(
+            commit_value(&mut copier, &member, value).await,
+            Err(Some(Reason::NotAssigned))
+        );
+    }
+    member.rewind().await.unwrap();
+    assert_eq!(member.recv().await.unwrap().offset, 0);
+    commit_value(&mut copier, &member, Some("current"))
+        .await
+        .unwrap();
+    assert_eq!(committed(client, "out", 0).await, ["current"]);
+}
+
+async fn await_revocation(member: &mut GroupConsumer) {
+    while member.assignment().len() == 2 {
+        let next = tokio::time::timeout(Duration::from_millis(100), member.recv());
+        assert!(next.await.is_err());
+    }
+}
+
+#[apply(scenario!)]
+async fn records_of_a_revoked_partition_are_not_committed_without_their_offset() {
+    let cluster = Cluster::start(1).await;
+    let client = connect(&cluster).await;
+    let (mut member, group) = member_with_records(&cluster, &client).await;
+    let _other = client.group_consumer(group).await.unwrap();
+    await_revocation(&mut member).await;
+    expect_abort(&client, member).await;
+}
+
+#[apply(scenario!)]
+async fn records_of_a_lost_and_regained_partition_are_not_committed() {
+    let cluster = Cluster::start(1).await;
+    let client = connect(&cluster).await;
+    let (member, _) = member_with_records(&cluster, &client).await;
+    for change in [turmoil::hold, turmoil::release] {
+        change(simulation::CLIENTS, cluster.at(1).host());
+        tokio::time::sleep(Duration::from_secs(8)).await;
+    }
+    expect_abort(&client, member).await;
+}
+
+#[apply(scenario!)]
+async fn a_revocation_between_transactions_fails_neither() {
+    let cluster = Cluster::start(1).await;
+    let client = connect(&cluster).await;
+    let (mut member, group) = member_with_records(&cluster, &client).await;
+    let mut copier = producer(&client, "copier").await;
+    commit_value(&mut copier, &member, Some("before"))
+        .await
+        .unwrap();
+    let _other = client.group_consumer(group).await.unwrap();
+    await_revocation(&mut member).await;
+    commit_value(&mut copier, &member, Some("after"))
+        .await
+        .unwrap();
+    assert_eq!(committed(&client, "out", 0).await, ["before", "after"]);
+}
