@@ -308,17 +308,36 @@ fn info_by_id(node: &Node, id: Uuid) -> Option<TopicInfo> {
     Some(describe_topic(&node.topology, &topic))
 }
 
-type Trim = Result<Option<oneshot::Receiver<Outcome>>, ApiError>;
+struct ProposedTrim {
+    outcome: oneshot::Receiver<Outcome>,
+    /// Whether acknowledged records may remain, so that the client must repeat the request.
+    is_partial: bool,
+}
 
-/// Proposes a trim. Returns no receiver when only validating.
+type Trim = Result<Option<ProposedTrim>, ApiError>;
+
+/// The same reason as during the election, so that clients keep retrying.
+fn trim_end_unknown() -> ApiError {
+    ApiError::new(Reason::NoLeader, api_errors::end_unknown().message)
+}
+
+/// Proposes a trim, unless only validating. A new leader may not know which of its records are
+/// acknowledged. It still trims those that it knows of, because a full cluster cannot commit otherwise.
 fn start_trim(node: &Node, topic: &TopicHandle, item: &TrimPartition, check_only: bool) -> Trim {
     let (replicas, backup) = (&node.replicas, &node.backup);
     let partition = replicas.led_partition(topic, item.partition)?;
+    let is_new_leader = !partition.leader_state().committed_in_term;
     let OffsetBounds {
         log_start,
         high_watermark,
         ..
     } = partition.ends();
+    let end = partition.log.segments().end_offset();
+    let is_partial =
+        is_new_leader && (high_watermark + 1..=end).contains(&item.before_offset.unwrap_or(end));
+    if is_partial && item.before_offset.is_some() {
+        return Err(trim_end_unknown());
+    }
     if item
         .before_offset
         .is_some_and(|before| before < 0 || before > high_watermark)
@@ -336,7 +355,7 @@ fn start_trim(node: &Node, topic: &TopicHandle, item: &TrimPartition, check_only
     if backup.is_saving() {
         backup.trimmed.lock().insert(partition.replica);
     }
-    let (reply, receiver) = oneshot::channel();
+    let (reply, outcome) = oneshot::channel();
     replicas.shards.submit(
         partition.replica,
         Work::Trim {
@@ -345,12 +364,16 @@ fn start_trim(node: &Node, topic: &TopicHandle, item: &TrimPartition, check_only
             reply,
         },
     );
-    Ok(Some(receiver))
+    Ok(Some(ProposedTrim {
+        outcome,
+        is_partial,
+    }))
 }
 
 async fn finish_trim(topic: &TopicHandle, number: i32, started: Trim) -> TrimResult {
     let outcome = match started {
-        Ok(Some(receiver)) => match receiver.await {
+        Ok(Some(trim)) => match trim.outcome.await {
+            Ok(Ok(_)) if trim.is_partial => Err(trim_end_unknown()),
             Ok(outcome) => outcome.map(drop).map_err(|error| *error),
             Err(_) => Err(api_errors::task_ended()),
         },

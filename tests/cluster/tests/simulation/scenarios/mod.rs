@@ -18,4 +18,5 @@ mod space;
 mod stale_metadata;
 mod tiering;
 mod transactions;
+mod trims;
 mod unclean_recovery;
