@@ -153,10 +153,11 @@ fn compactable_end(
         end = Some(last.next_offset);
     }
     let end = end.filter(|end| *end > log.segments().log_start())?;
-    let is_overdue = |lag_ms| {
+    let is_overdue = |lag_ms: u64| {
         let oldest = log.records().append_time_of(seen).ok().flatten();
         // A record from the future may have any age.
-        let is_ahead = |ms: i64| ms > ages.now_ms.saturating_add(AHEAD_MS_MAX);
+        let tolerance_ms = lag_ms.min(AHEAD_MS_MAX.unsigned_abs());
+        let is_ahead = |ms: i64| ms > ages.now_ms.saturating_add_unsigned(tolerance_ms);
         oldest.is_some_and(|oldest| ages.is_over(oldest, lag_ms) || is_ahead(oldest))
     };
     let is_dirty = dirty as f64 > policy.dirty_ratio_min * (clean + dirty) as f64;

@@ -413,3 +413,31 @@ fn retention_and_compaction_stop_at_withheld_records() {
         assert_eq!(log.retention_target(&ages), end);
     }
 }
+
+#[test]
+fn the_maximum_compaction_lag_applies_to_records_from_the_future() {
+    const LAG_MS: i64 = 60_000;
+    let store = open(&FaultDisk::new(1)).store;
+    let log = store.create_replica(spec(1), LogConfig::default()).unwrap();
+    log.append_batch(1, &batch(&["v"], DAY, None), DAY).unwrap();
+    log.roll().unwrap();
+    commit_all(&store, &log);
+    seal_all(&store);
+    let policy = crate::CompactionPolicy {
+        dirty_ratio_min: 1.0,
+        lag_ms_min: 0,
+        lag_ms_max: Some(LAG_MS as u64),
+        tombstone_ms: 0,
+    };
+    for (age_ms, is_due) in [
+        (-DAY, true),
+        (-LAG_MS - 1, true),
+        (-100, false),
+        (LAG_MS, false),
+        (LAG_MS + 1, true),
+    ] {
+        let ages = Ages::at(DAY + age_ms);
+        let decision = crate::plan_compaction(&log, &policy, ages.now_ms, &ages, &[]);
+        assert_eq!(decision.is_some(), is_due, "{age_ms}");
+    }
+}
