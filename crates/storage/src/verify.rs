@@ -20,7 +20,8 @@ use crate::error::{Error, FrameFault, Result};
 use crate::format::file_header::{ENCODED_LEN, FIRST_FRAME, FileHeader, HeaderFault};
 use crate::format::footer::Footer;
 use crate::format::frame::FrameHeader;
-use crate::format::journal::ring::{Ring, ScanOptions};
+use crate::format::journal::encoding::{Record, for_each_record};
+use crate::format::journal::ring::{Ring, Scan, ScanOptions};
 use crate::format::position::LogPosition;
 use crate::format::scan::FrameScan;
 use crate::format::table::{Table, TableFile, TableReplica};
@@ -205,7 +206,7 @@ impl Verifier<'_> {
         }
         let intact_tables = tables.len();
         let newest = tables.into_iter().max_by_key(|table| table.generation);
-        let Some(table) = newest else {
+        let Some(mut table) = newest else {
             let what = "both checkpoint tables are damaged; checking the segments found on disk";
             self.damaged(file_damage(self.dir.join(TABLES[0]), what));
             let directory = self.identity()?.unwrap_or_default();
@@ -231,6 +232,7 @@ impl Verifier<'_> {
         )?;
         self.report.clean = table.clean && scan.commits.is_empty() && !lost;
         self.report.journal_cycles = scan.commits.iter().filter(|(c, _)| !c.closing).count() as u64;
+        apply_truncations(&mut table, &scan);
         // Nothing follows the checkpoint table of a clean shutdown.
         let is_unreadable = scan.is_unreadable && (!table.clean || lost);
         let unreadable = (
@@ -605,6 +607,33 @@ impl Walk {
     }
 }
 
+/// Removes the uncommitted entries that were truncated after the checkpoint, because a footer may
+/// have replaced them. Every truncation starts a segment.
+fn apply_truncations(table: &mut Table, journal: &Scan) {
+    let mut ends = BTreeMap::new();
+    for (_, bytes) in &journal.commits {
+        // Records after an unknown one are ignored, which at worst reports too much.
+        let _ = for_each_record(bytes, |record| {
+            if let Record::NewFile { header } = record
+                && header.id.0 >= table.next_file
+            {
+                ends.insert(header.continues_from.file, header.continues_from);
+            }
+        });
+    }
+    for replica in &mut table.replicas {
+        let uncommitted = replica.committed.index..replica.tail.index;
+        let truncation = replica.files.iter().enumerate().find_map(|(at, file)| {
+            let end = ends.get(&file.id)?;
+            uncommitted.contains(&end.index).then_some((at, *end))
+        });
+        if let Some((at, end)) = truncation {
+            replica.files.truncate(at + 1);
+            (replica.files[at].end, replica.tail) = (end.pos, end);
+        }
+    }
+}
+
 /// Checks the frames after the checkpoint as far as they continue the log. Returns the position
 /// after them, and the read error that hides further ones.
 fn scan_after_checkpoint(
@@ -806,6 +835,26 @@ mod tests {
             "{report:?}"
         );
         assert_eq!(report.notes, [""; 0]);
+    }
+
+    #[test]
+    fn entries_that_were_truncated_after_the_checkpoint_are_not_damage() {
+        let disk = FaultDisk::new(4);
+        let (store, log) = filled(&disk, 5);
+        store.checkpoint_now(false).unwrap();
+        log.truncate_after(3).unwrap();
+        log.append(2, EntryKind::Command, "new".into(), 5).unwrap();
+        run_pending_work(&store);
+        log.commit_to(4);
+        run_pending_work(&store);
+        store.run_seal(store.begin_seal().unwrap()).unwrap();
+        drop((store, log));
+        let report = verify(&disk).unwrap();
+        assert_eq!((report.damage, report.logs[0].frames), (vec![], 4));
+
+        disk.overwrite_outside(&segment(&disk), FIRST_FRAME + 100, &[0xff])
+            .unwrap();
+        assert_eq!(verify(&disk).unwrap().damage.len(), 1);
     }
 
     #[test]
