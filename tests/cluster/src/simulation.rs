@@ -120,9 +120,10 @@ pub struct Trace {
     pub packets_hash: u64,
 }
 
-/// Runs `test` to its end in virtual time.
+/// Runs `test` to its end in virtual time. Hosts run for one `step` in turn, and exchange packets between steps.
 pub fn run(
     seed: u64,
+    step: Duration,
     bug: Option<PastBug>,
     hashes_packets: bool,
     test: impl Future<Output = ()> + 'static,
@@ -139,6 +140,7 @@ pub fn run(
     timberline_runtime::simulation::start(world);
     let mut sim = turmoil::Builder::new()
         .rng_seed(seed)
+        .tick_duration(step)
         .enable_random_order()
         .simulation_duration(DURATION_MAX)
         .min_message_latency(Duration::from_millis(1))
@@ -224,6 +226,11 @@ fn between_steps<T: 'static>(
         .borrow_mut()
         .push(Box::new(|sim| drop(sender.send(command(sim)))));
     result
+}
+
+/// Waits until the crashes that have been requested have happened.
+pub async fn next_step() {
+    between_steps(|_| ()).await.unwrap();
 }
 
 /// A process on a simulated host, which is killed on drop. The host then refuses connections.

@@ -73,6 +73,14 @@ impl Run {
         Some(Run::new(name, seed.parse().expect("the seed is a number")))
     }
 
+    /// Longer steps resemble a slower network, and take less processor time.
+    fn step(&self) -> Duration {
+        Duration::from_millis(match self.name.as_str() {
+            "workload" => [1, 5, 10, 10, 10, 20, 20, 20][self.seed as usize % 8],
+            _ => 1,
+        })
+    }
+
     /// Runs in this process. A panic on any host ends it.
     pub(crate) fn execute(self, start: fn() -> LocalBoxFuture<'static, ()>, bug: Option<PastBug>) {
         let files = temporary_directory();
@@ -95,7 +103,7 @@ impl Run {
         // This thread has already seeded its hash tables from the operating system.
         let thread = std::thread::Builder::new().stack_size(64 << 20);
         let trace = thread
-            .spawn(move || simulation::run(self.seed, bug, hashes_packets, start()))
+            .spawn(move || simulation::run(self.seed, self.step(), bug, hashes_packets, start()))
             .unwrap()
             .join()
             .unwrap();

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use timberline_client::{Client, ConfigChange, Position};
+use futures::future::join_all;
+use timberline_client::{Client, Position};
 use timberline_test_cluster::rack;
 
 use super::context::{Context, Feature, connect, ensure, retry};
@@ -24,16 +25,16 @@ pub(super) async fn run(context: &Context) {
         ("cleanup.policy", "compact"),
         ("remote.storage.enable", "false"),
         ("max.compaction.lag.ms", "2000"),
-        ("delete.retention.ms", "1000"),
+        (
+            "delete.retention.ms",
+            if rand::random() { "1000" } else { "86400000" },
+        ),
     ];
     context.create(TOPIC, 1, &settings).await;
     let (producer, history) = (context.producer().await, context.history(TOPIC, 0));
-    // Backup uploads large records as objects, and keeps small ones in its packs.
-    let value_bytes = if rand::random_ratio(1, 4) {
-        50_000
-    } else {
-        400
-    };
+    // Backup uploads such a table as one object, which compaction then makes obsolete.
+    let is_loaded_at_once = context.has(Feature::Restores) && rand::random_ratio(1, 3);
+    let value_bytes = if is_loaded_at_once { 100_000 } else { 400 };
     let write = async || {
         history
             .write_with(&producer, |number, mut record| {
@@ -42,10 +43,16 @@ pub(super) async fn run(context: &Context) {
             })
             .await
     };
-    while context.continues_after(0..=500).await {
-        write().await;
+    if is_loaded_at_once {
+        join_all((0..14).map(|_| write())).await;
+        history.complete(write).await;
+        let _ = context.admin.create_restore_point(false, false).await;
+    } else {
+        while context.continues_after(0..=500).await {
+            write().await;
+        }
+        history.complete(write).await;
     }
-    history.complete(write).await;
     retry("the topic is compacted", async || {
         let (_, status) = context.admin.describe_compaction(TOPIC).await?;
         ensure(
@@ -58,6 +65,7 @@ pub(super) async fn run(context: &Context) {
     .await;
     if context.has(Feature::Tiering) {
         evict(context, history.end()).await;
+        context.await_size_on_disk(TOPIC, 100_000).await;
     }
     for broker in context.brokers() {
         let client = connect(&context.addresses, Some(rack(broker))).await;
@@ -71,16 +79,10 @@ pub(super) async fn run(context: &Context) {
 
 /// A compacted topic can be tiered once its compaction is turned off.
 async fn evict(context: &Context, end: i64) {
-    for (key, value) in [
-        ("cleanup.policy", "delete"),
-        ("remote.storage.enable", "true"),
-    ] {
-        let change = [ConfigChange::set(key, value)];
-        retry("a setting changes", async || {
-            context.admin.alter_config(TOPIC, &change, false).await
-        })
+    context.configure(TOPIC, "cleanup.policy", "delete").await;
+    context
+        .configure(TOPIC, "remote.storage.enable", "true")
         .await;
-    }
     retry("the compacted records are evicted", async || {
         let tier = context.admin.describe_storage(TOPIC).await?.tier;
         ensure(

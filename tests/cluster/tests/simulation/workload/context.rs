@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use timberline_client::{
-    Admin, Client, ClientOptions, Error, NewTopic, Producer, ProducerOptions, Reason,
+    Admin, Client, ClientOptions, ConfigChange, Error, NewTopic, Producer, ProducerOptions, Reason,
 };
 use timberline_storage::disk::FaultDisk;
 use timberline_test_cluster::Cluster;
@@ -148,6 +148,14 @@ impl Context {
         .await;
     }
 
+    pub(super) async fn configure(&self, topic: &str, key: &str, value: &str) {
+        let change = [ConfigChange::set(key, value)];
+        retry("a setting changes", async || {
+            self.admin.alter_config(topic, &change, false).await
+        })
+        .await;
+    }
+
     /// A producer that gives up during a long fault.
     pub(super) async fn producer(&self) -> Producer {
         let options = ProducerOptions::default().delivery_timeout(Duration::from_secs(4));
@@ -214,10 +222,10 @@ pub(super) async fn retry<T, E: std::fmt::Display>(
     loop {
         match tokio::time::timeout(PROGRESS_TIMEOUT, attempt()).await {
             Ok(Ok(value)) => return value,
-            Ok(Err(error)) => assert!(
-                elapsed() < began + PROGRESS_TIMEOUT,
-                "no progress: {goal}: {error}"
-            ),
+            Ok(Err(error)) if elapsed() < began + PROGRESS_TIMEOUT => {
+                tracing::debug!(goal, %error, "retrying")
+            }
+            Ok(Err(error)) => panic!("no progress: {goal}: {error}"),
             Err(_) => panic!("no progress: {goal}: the call hangs"),
         }
         tokio::time::sleep(

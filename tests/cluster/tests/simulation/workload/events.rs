@@ -1,7 +1,9 @@
 //! Plain writes and reads, which every run has.
 
 use futures::future::join_all;
-use timberline_test_cluster::rack;
+use timberline_client::Position;
+use timberline_test_cluster::simulation::change;
+use timberline_test_cluster::{Cluster, rack};
 
 use super::context::{Context, Feature, connect, ensure, receive, retry};
 use super::history::{History, consumer};
@@ -83,4 +85,28 @@ async fn check_tier(context: &Context) {
     })
     .await;
     assert!(report.damage.is_empty(), "INV-14: {report:?}");
+}
+
+/// Writes and reads a record after the store has failed for good.
+pub(super) async fn check_without_store(context: &Context, cluster: &Cluster) {
+    for member in cluster.up() {
+        change(member.host(), |condition| {
+            condition.store_failure_percent = 100
+        });
+    }
+    let (producer, history) = (context.producer().await, context.history(TOPIC, 0));
+    history
+        .complete(async || history.write(&producer, 8).await)
+        .await;
+    let last = history.end() - 1;
+    let mut consumer = consumer(&context.client, TOPIC, 0).await;
+    retry("a consumer seeks", async || {
+        consumer.seek(TOPIC, 0, Position::Offset(last)).await
+    })
+    .await;
+    let record = retry("INV-18: a local record is read", async || {
+        receive(consumer.recv()).await.ok_or(last)
+    })
+    .await;
+    history.observe_from(last, &[record]);
 }

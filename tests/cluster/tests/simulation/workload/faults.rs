@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use rand::seq::IndexedRandom;
 use timberline_storage::disk::{Disk, FaultDisk};
-use timberline_test_cluster::simulation::{CLIENTS, Condition, change, elapsed};
+use timberline_test_cluster::simulation::{CLIENTS, Condition, change, elapsed, next_step};
 use timberline_test_cluster::{Cluster, Member};
 use tokio::time::timeout;
 
@@ -127,7 +127,7 @@ async fn crash(context: &Context, member: &mut Member) {
         if !member.is_up() {
             retry("a broker starts", async || {
                 // An interrupted or failed start must have ended.
-                pause(2..=2).await;
+                next_step().await;
                 match how {
                     "kill" => member.disk.kill(),
                     _ => member.disk.power_loss(),
@@ -166,7 +166,8 @@ async fn resize_disks(context: &Context, capacity: impl Fn(&FaultDisk) -> Option
             .borrow()
             .values()
             .for_each(|disk| disk.set_capacity(capacity(disk)));
-        pause(3..=3).await;
+        next_step().await;
+        next_step().await;
     }
 }
 
@@ -204,9 +205,10 @@ async fn fill_disks(context: &Context) {
     let trimmed = retry("a trim is committed", async || {
         trim(context, "filler", None).await
     });
-    timeout(TRIM_TIMEOUT, trimmed)
+    let start = timeout(TRIM_TIMEOUT, trimmed)
         .await
         .expect("a full cluster is trimmed");
+    assert!(start >= history.end(), "the trim has stopped at {start}");
     let freed = context.await_size_on_disk("filler", 3 << 19);
     timeout(TRIM_TIMEOUT, freed)
         .await

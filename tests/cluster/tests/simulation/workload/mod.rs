@@ -83,6 +83,8 @@ pub(crate) async fn run() {
     faults::run(context, &mut cluster).await;
     try_join_all(applications).await.unwrap();
     operator::await_health(context, &cluster).await;
+    events::check_without_store(context, &cluster).await;
+    operator::verify_disk(&mut cluster).await;
 }
 
 /// Ten minutes of a cluster of three with about ten records per second.

@@ -1,8 +1,10 @@
 //! Moves partitions, and watches the cluster's own reports.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use rand::seq::{IndexedRandom, SliceRandom};
+use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
+use timberline_storage::verify_directory;
 use timberline_test_cluster::Cluster;
 
 use super::context::{Context, ensure, retry};
@@ -75,4 +77,20 @@ pub(super) async fn await_health(context: &Context, cluster: &Cluster) {
     for member in cluster.members.values() {
         assert_eq!(member.broker().given_up(), None);
     }
+}
+
+/// No fault of the workload may leave a damaged file, even one that no client has read.
+pub(super) async fn verify_disk(cluster: &mut Cluster) {
+    let member = cluster
+        .members
+        .values_mut()
+        .choose(&mut rand::rng())
+        .unwrap();
+    member.crash(true).await;
+    let report = verify_directory(
+        Arc::new(member.disk.clone()),
+        &member.config.storage.data_dir,
+    )
+    .unwrap();
+    assert_eq!(report.damage, [], "broker {}", member.id);
 }

@@ -1,4 +1,4 @@
-//! Large records in a topic with a size limit, which is also trimmed.
+//! Large records in a topic with a size limit, which is also trimmed, and finally expires.
 
 use std::time::Duration;
 
@@ -124,4 +124,17 @@ pub(super) async fn run(context: &Context) {
     records.retain(|record| record.offset >= start);
     history.observe_from(start, &records);
     assert_eq!(start + records.len() as i64, history.end(), "INV-1");
+    history.start_max.set(history.end());
+    expire(context, history.end()).await;
+}
+
+/// Retention by time must delete every record, whatever the clocks have shown.
+async fn expire(context: &Context, end: i64) {
+    context.configure(TOPIC, "retention.ms", "1000").await;
+    retry("all records expire", async || {
+        let start = offset(&context.client, TOPIC, 0, Position::Earliest).await;
+        ensure(start == end, (start, end))
+    })
+    .await;
+    context.await_size_on_disk(TOPIC, VALUE_BYTES as u64).await;
 }

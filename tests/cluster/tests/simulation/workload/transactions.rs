@@ -24,10 +24,12 @@ pub(super) async fn run(context: &Context) {
     let copied = retry("every event is copied", async || {
         groups::ensure_complete(context, groups::committed(context, GROUP).await?)
     });
+    let has_two_copiers: bool = rand::random();
     tokio::select! {
         () = copied => {}
-        () = follow(context, &transactions) => {}
-        () = copy(context, &transactions) => {}
+        () = follow(context, &transactions, has_two_copiers) => {}
+        () = copy(context, &transactions, "first") => {}
+        () = copy(context, &transactions, "second"), if has_two_copiers => {}
     }
     assert_eq!(
         count_copies(&context.client).await,
@@ -36,7 +38,7 @@ pub(super) async fn run(context: &Context) {
 }
 
 /// Reads committed records as they arrive, and sometimes skips to the end.
-async fn follow(context: &Context, transactions: &Transactions) {
+async fn follow(context: &Context, transactions: &Transactions, are_interleaved: bool) {
     let (mut consumer, mut previous) = (consumer(&context.client, TOPIC, 0).await, None);
     loop {
         if let Some(record) = receive(consumer.recv()).await {
@@ -48,7 +50,7 @@ async fn follow(context: &Context, transactions: &Transactions) {
             );
             let is_first = record.value == first.map(Into::into);
             assert!(
-                previous.replace(number) == Some(number) || is_first,
+                previous.replace(number) == Some(number) || is_first || are_interleaved,
                 "a reader starts inside a transaction: {record:?}"
             );
         } else if rand::random_ratio(1, 10) {
@@ -90,15 +92,15 @@ pub(super) async fn count_copies(client: &Client) -> [i64; 2] {
     counts[0]
 }
 
-/// Starts again after any error, as a restarted application would.
-async fn copy(context: &Context, transactions: &Transactions) {
+/// After an error, rewinds or starts again.
+async fn copy(context: &Context, transactions: &Transactions, name: &str) {
     let producer = ProducerOptions::default().delivery_timeout(Duration::from_secs(3));
     let options = TransactionOptions::default()
         .timeout(Duration::from_secs(4))
         .producer(producer);
     loop {
         // With another ID, the predecessor's transaction stays open until its timeout.
-        let id = format!("copier-{}", rand::random_range(0..2));
+        let id = format!("{name}-{}", rand::random_range(0..2));
         let start = async || {
             context
                 .client
@@ -108,7 +110,9 @@ async fn copy(context: &Context, transactions: &Transactions) {
         let mut producer = retry("a transactional producer starts", start).await;
         let mut member = groups::join(context, GROUP).await;
         let error = loop {
-            if let Err(error) = copy_some(&mut producer, &mut member, transactions).await {
+            if let Err(error) = copy_some(&mut producer, &mut member, transactions).await
+                && (rand::random() || member.rewind().await.is_err())
+            {
                 break error;
             }
             context.confirmed(100);
