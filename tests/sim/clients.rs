@@ -285,7 +285,7 @@ impl World {
     }
 
     /// Sends a batch without a producer ID. The batch is never retried.
-    pub(crate) fn plain_batch(&mut self, group: usize) -> Check {
+    fn plain_batch(&mut self, group: usize) -> Check {
         let now_ms = self.clock(0);
         let batch = self.build(None, now_ms);
         match self.leader(group) {

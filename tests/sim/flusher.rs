@@ -237,7 +237,6 @@ impl World {
         self.open_closed(broker)?;
         self.confirm(broker);
         self.housekeep(broker)?;
-        self.reclaim(broker);
         self.compact(broker)?;
         if self.settings.reuse {
             self.watch_reuse(broker)?;

@@ -102,7 +102,7 @@ impl World {
         Ok(())
     }
 
-    pub(crate) fn keep_down(&mut self, broker: usize) -> Check {
+    fn keep_down(&mut self, broker: usize) -> Check {
         self.brokers[broker].kept_down = true;
         self.crash(broker, None)?;
         self.brokers[broker].incarnation += 1;
@@ -110,7 +110,7 @@ impl World {
     }
 
     /// Advances simulated time until the cluster has converged, ignoring the broker `without`.
-    pub(crate) fn live_until(&mut self, deadline: u64, without: Option<usize>) -> Check {
+    fn live_until(&mut self, deadline: u64, without: Option<usize>) -> Check {
         let mut next_poll = self.now + POLL_MS;
         loop {
             self.step()?;
@@ -141,7 +141,7 @@ impl World {
     }
 
     /// Describes what has not converged yet.
-    pub(crate) fn unconverged(&mut self, without: Option<usize>) -> Option<String> {
+    fn unconverged(&mut self, without: Option<usize>) -> Option<String> {
         for group in 0..self.groups.len() {
             let members = &self.groups[group].members.1;
             let is_up = |broker: i32| Some(broker as usize) != without;
@@ -232,7 +232,7 @@ impl World {
             .map(|(_, node, committed)| (node, committed))
     }
 
-    pub(crate) fn describe(&self, group: usize) -> String {
+    fn describe(&self, group: usize) -> String {
         let nodes = self.replicas.iter().filter(|(_, p)| p.group == group);
         let of = |(node, location): (&NodeId, &crate::world::ReplicaLocation)| {
             let running = self.brokers[location.broker].running.as_ref();
@@ -244,7 +244,7 @@ impl World {
     }
 
     /// Checks that all acknowledged data is present and identical on every replica.
-    pub(crate) fn check_converged(&mut self) -> Check {
+    fn check_converged(&mut self) -> Check {
         for running in self.brokers.iter().filter_map(|b| b.running.as_ref()) {
             self.stats.checkpoints += running.store.stats().checkpoints;
         }
@@ -265,7 +265,7 @@ impl World {
                 history.holds_all(member.node, &frames)?;
                 let (start, end) = (log.segments().log_start(), log.records().high_watermark());
                 ensure!(
-                    (history.log_start()..=history.start_max()).contains(&start),
+                    start == history.log_start(),
                     "n{}: log start {start} at rest, {} is committed",
                     member.node,
                     history.log_start()

@@ -18,8 +18,7 @@
 //!
 //! Separate scenarios cover `metadata` and corruption at rest, lost and restored `disks`, jumping
 //! `clocks`, slow `links`, `transactions`, `compaction`, `tiering` with restore points, `queues`,
-//! `delays`, disks without free `space`, and segment `reuse`. `twin` compares logs with and without
-//! a store.
+//! `delays`, and segment `reuse`.
 
 mod broker;
 mod checker;
@@ -46,12 +45,10 @@ mod regressions;
 mod replicas;
 mod reuse;
 mod scenario;
-mod space;
 mod stats;
 mod tiering;
 mod transactions;
 mod transfer;
-mod twin;
 mod world;
 
 use std::ops::Range;

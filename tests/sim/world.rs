@@ -24,7 +24,6 @@ use crate::network::Network;
 use crate::pipelined::{self, PipelinedProducer};
 use crate::profile::Profile;
 use crate::reuse::ReuseWatches;
-use crate::space::Reclaiming;
 use crate::stats::{Stats, Trace};
 use crate::tiering::{TierEvent, Tiering};
 use crate::transactions::{DriverBug, Step, Transactions};
@@ -64,8 +63,6 @@ pub(crate) struct Settings {
     pub(crate) backup: bool,
     /// Whether all partitions belong to one topic and reuse each other's segment files.
     pub(crate) reuse: bool,
-    /// Whether the run ends by filling the disks, after which trims must free them.
-    pub(crate) space: Option<Reclaiming>,
     /// Whether to keep a text trace of the run.
     pub(crate) words: bool,
 }
@@ -253,9 +250,6 @@ impl World {
                 group.trims = true;
             }
         }
-        if settings.space.is_some() {
-            profile.store.spare_bytes = crate::space::SPARE_BYTES;
-        }
         if settings.compaction {
             profile.store.compaction_memory_bytes = rng.pick(&[200, 1 << 20]);
         }
@@ -320,11 +314,7 @@ impl World {
         {
             self.step()?;
         }
-        self.converge()?;
-        match self.settings.space {
-            Some(_) => self.fill_and_free(),
-            None => Ok(()),
-        }
+        self.converge()
     }
 
     /// Processes the next event.

@@ -44,11 +44,4 @@ timberline_record::injected_bugs! {
         /// A sweep disregards the restore points that are kept after their retention.
         SweepKept,
     ];
-    /// Bugs by which a store changes a topic's records.
-    TWIN = [
-        /// Eviction relies on objects that were written before their records were compacted.
-        EvictUncompacted,
-        /// Size retention also counts the objects of local records.
-        CountBackup,
-    ];
 }

@@ -37,8 +37,6 @@ pub(crate) struct History {
     starts: BTreeMap<u64, i64>,
     /// The offset below which tier entries have allowed eviction.
     evicted: i64,
-    /// The highest trim that a leader has applied because a full disk blocked its commit.
-    pub(crate) blocked_trim: i64,
     /// The offset of each acknowledged batch, keyed by entry index.
     acked: BTreeMap<u64, i64>,
     /// Highest commit index reported in each term.
@@ -111,11 +109,6 @@ impl History {
     /// Returns the log start offset after applying all committed entries.
     pub(crate) fn log_start(&self) -> i64 {
         self.start_at(u64::MAX)
-    }
-
-    /// The highest log start that any replica may have.
-    pub(crate) fn start_max(&self) -> i64 {
-        self.log_start().max(self.blocked_trim)
     }
 
     /// Records entries that a replica reports as committed.
@@ -269,7 +262,7 @@ impl History {
             "{label}: begins at entry {}, and nothing was trimmed",
             seen.terms.first
         );
-        let (min, max) = (self.start_at(seen.committed), self.start_max());
+        let (min, max) = (self.start_at(seen.committed), self.log_start());
         ensure!(
             (min..=max).contains(&seen.log_start),
             "{label}: log start {}, must be in {min}..={max}",
@@ -342,7 +335,7 @@ impl History {
             found.committed,
             self.committed()
         );
-        let (min, max) = (self.start_at(found.committed), self.start_max());
+        let (min, max) = (self.start_at(found.committed), self.log_start());
         ensure!(
             (min..=max).contains(&found.log_start),
             "g{group} n{node}: recovers log start {}, must be in {min}..={max}",
@@ -376,7 +369,7 @@ impl History {
             last.0.index,
             self.committed()
         );
-        let start = self.start_max().max(self.evicted);
+        let start = self.log_start().max(self.evicted);
         for (&index, &offset) in &self.acked {
             let gone = self.entries[index as usize - 1].header.next_offset() <= start;
             ensure!(

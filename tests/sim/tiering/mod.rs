@@ -6,7 +6,7 @@
 
 mod backup;
 mod restore;
-pub(crate) mod store;
+mod store;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ pub(crate) struct Tiering {
 }
 
 /// Runs a future on the calling thread.
-pub(crate) fn run<T>(future: impl Future<Output = T>) -> T {
+fn run<T>(future: impl Future<Output = T>) -> T {
     let mut future = std::pin::pin!(future);
     loop {
         if let Some(result) = future.as_mut().now_or_never() {

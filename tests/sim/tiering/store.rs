@@ -15,7 +15,7 @@ use timberline_tier::{Error, Listed, Result, Store};
 
 /// The damage that a store causes, in addition to failing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Harm {
+pub(super) enum Harm {
     None,
     /// Downloads have flipped bits, and roots and pages are lost.
     Corrupts,
@@ -23,23 +23,23 @@ pub(crate) enum Harm {
     Loses,
 }
 
-pub(crate) struct State {
+pub(super) struct State {
     rng: Rng,
-    pub(crate) harm: Harm,
-    pub(crate) objects: BTreeMap<String, Bytes>,
+    pub(super) harm: Harm,
+    pub(super) objects: BTreeMap<String, Bytes>,
     /// Writes that timed out and may still take effect.
     late: Vec<(String, Bytes)>,
     /// Objects that disappear after their next read.
     doomed: Vec<String>,
     /// The chance of a request failing, in percent.
-    pub(crate) failures: u64,
+    failures: u64,
     /// The values from which `failures` is drawn.
-    pub(crate) failure_rates: &'static [u64],
-    pub(crate) is_calm: bool,
-    pub(crate) flipped: u64,
+    pub(super) failure_rates: &'static [u64],
+    pub(super) is_calm: bool,
+    pub(super) flipped: u64,
 }
 
-pub(crate) struct FaultyStore(Mutex<State>);
+pub(super) struct FaultyStore(Mutex<State>);
 
 fn failed() -> Error {
     Error::Unavailable("an injected failure".into())
@@ -55,16 +55,12 @@ impl State {
     }
 
     /// Lets time pass: outages begin and end, late writes arrive, and manifests are lost.
-    pub(crate) fn advance(&mut self) {
+    pub(super) fn advance(&mut self) {
         if self.rng.below(200) == 0 || self.failures == 100 && self.rng.chance(1) {
             self.failures = self.rng.pick(self.failure_rates);
         }
         if self.rng.chance(2) {
             self.objects.extend(self.late.pop());
-        }
-        // A write that arrives much later is swept only after the time allowed for convergence.
-        if self.is_calm {
-            self.objects.extend(self.late.drain(..));
         }
         if self.harm == Harm::Corrupts && self.chance(1) {
             let names = self.objects.keys().filter(|name| !name.ends_with(".seg"));
@@ -77,7 +73,7 @@ impl State {
 }
 
 impl FaultyStore {
-    pub(crate) fn new(seed: u64, harm: Harm) -> FaultyStore {
+    pub(super) fn new(seed: u64, harm: Harm) -> FaultyStore {
         FaultyStore(Mutex::new(State {
             rng: Rng::new(seed ^ 0x0B1EC7),
             harm,
@@ -91,7 +87,7 @@ impl FaultyStore {
         }))
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.0
             .lock()
             .expect("no thread panics while it holds the store")

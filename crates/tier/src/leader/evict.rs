@@ -95,9 +95,7 @@ impl Leader {
         let known = self.eviction.compacted.filter(|(at, _)| *at == state.index);
         let (_, fresh) = *(self.eviction.compacted)
             .insert(known.unwrap_or_else(|| (state.index, bucket.next_id(self.term))));
-        let below = match bucket.has_bug(Bug::EvictUncompacted)
-            || PastBug::EvictUncompacted.is_injected()
-        {
+        let below = match PastBug::EvictUncompacted.is_injected() {
             true => 0,
             false => state.decision.goal.compact_below,
         };

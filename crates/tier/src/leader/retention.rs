@@ -11,7 +11,6 @@ use timberline_storage::{Ages, TierPointer, is_expired};
 
 use super::{Leader, Policy};
 use crate::bucket::Source;
-use crate::bugs::Bug;
 use crate::error::Result;
 use crate::format::Row;
 
@@ -79,9 +78,7 @@ impl Leader {
         let log = &self.remote.log;
         let offsets = log.segments().log_start()..log.segments().local_start();
         let (_, local_bytes) = log.records().bytes_from(offsets.end);
-        match self.remote.objects.bucket.has_bug(Bug::CountBackup)
-            || PastBug::BackupInRetention.is_injected()
-        {
+        match PastBug::BackupInRetention.is_injected() {
             true => (offsets.start..log.tier().pointer.uploaded, local_bytes),
             false => (offsets, local_bytes),
         }
