@@ -190,6 +190,7 @@ async function previewsAreExact(alice) {
     ["delete-topic", { topic: "team-orders" }, "topic config team-orders --set retention.ms=-1"],
     ["reset-offsets", { group: "team-b", topic: "team-orders", to: "end" }, "group seek team-b --topic team-orders --to 1"],
   ]) {
+    assert.ok((await act(name, { ...request, confirmed: "" })).error, name);
     const { confirmed } = await act(name, request);
     run(meanwhile);
     assert.match((await act(name, { ...request, confirmed })).error.message, /out of date/);
