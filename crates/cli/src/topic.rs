@@ -9,6 +9,7 @@ mod tier;
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
+use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use serde_json::{Value, json};
 use timberline_client::{
     Admin, ConfigChange, NewTopic, Reason, TopicChange, TopicInfo, TopicPreview, TrimTarget,
@@ -360,6 +361,9 @@ async fn config(args: ConfigArgs) -> Result<(), Failure> {
     .await
 }
 
+/// Each preview can wait some seconds for an unavailable coordinator.
+const CONCURRENT_PREVIEWS: usize = 32;
+
 /// Prints the warnings about a change.
 async fn preview(
     admin: &Admin,
@@ -508,13 +512,15 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
             existing.push(name.clone());
         }
     }
-    let mut previews = BTreeMap::new();
-    for name in existing.iter().filter(|_| args.dry_run || !args.yes) {
-        previews.insert(
-            name.as_str(),
-            preview(&admin, name, TopicChange::Delete(&existing)).await?,
-        );
-    }
+    let previewed = existing.iter().filter(|_| args.dry_run || !args.yes);
+    let previews: BTreeMap<_, _> = futures::stream::iter(previewed)
+        .map(|name| {
+            preview(&admin, name, TopicChange::Delete(&existing))
+                .map_ok(|preview| (name.as_str(), preview))
+        })
+        .buffered(CONCURRENT_PREVIEWS)
+        .try_collect()
+        .await?;
     let delete = async |name: &str| match previews.get(name) {
         Some(preview) => admin.delete_previewed_topic(name, preview).await,
         None => admin.delete_topic(name, false).await.map(drop),
