@@ -175,6 +175,8 @@ impl AgreedTime {
         // time.
         if (ages_ms - self.ages_ms).abs() > JUMP_MS {
             self.since_ms = readings.steady_ms + ages_ms;
+            // No downtime counts any more, and a saved time before `since_ms` would stop all ageing.
+            self.start = None;
         }
         self.ages_ms = ages_ms;
         self.skew_ms = match self.has_majority {
@@ -470,6 +472,17 @@ mod tests {
         assert!(!world.is_expired(-ORIGIN_MS, 2 * HOUR), "written meanwhile");
         world.run(2 * SECOND);
         assert!(world.is_expired(-ORIGIN_MS, 2 * HOUR));
+    }
+
+    #[test]
+    fn ages_count_from_a_correction_soon_after_startup() {
+        let mut world = World::new(-YEAR, 3, Some(-YEAR));
+        world.run(MINUTE);
+        world.others = vec![0, 0];
+        world.run(MINUTE);
+        assert!(!world.is_expired(-YEAR, MINUTE));
+        world.run(2 * SECOND);
+        assert!(world.is_expired(0, MINUTE));
     }
 
     #[test]
