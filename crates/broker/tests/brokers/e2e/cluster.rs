@@ -17,7 +17,15 @@ async fn a_broker_drains_once_for_a_request_id_and_comes_back() {
         response.into_inner().operation.unwrap()
     };
     let first = begin().await;
-    assert_eq!(begin().await, first);
+    // The controller adds a message in the background.
+    let message = first.message.clone();
+    assert_eq!(
+        Operation {
+            message,
+            ..begin().await
+        },
+        first
+    );
     assert_eq!(first.kind(), OperationKind::Drain);
     assert_eq!(first.state(), OperationState::Running);
     assert_eq!((first.done, first.total, first.broker_id), (0, 2, Some(1)));
