@@ -11,6 +11,7 @@ use crate::files::spare::Allowance;
 use crate::format::decision::Decision;
 use crate::format::file_header::FIRST_FRAME;
 use crate::format::frame::EntryKind;
+use crate::format::tier::TierPointer;
 
 /// Minimum segment age in ms before a short retention time causes a roll. Each roll costs one or
 /// two syncs.
@@ -210,7 +211,13 @@ impl RaftLog {
         len: u64,
     ) -> Result<Arc<Segment>> {
         let end = state.tail.next_offset;
-        let start = payload.first_chunk::<8>().map(|b| i64::from_le_bytes(*b));
+        let start = match kind {
+            EntryKind::LogStart => payload.first_chunk::<8>().map(|b| i64::from_le_bytes(*b)),
+            EntryKind::Tier => TierPointer::decode(payload)
+                .ok()
+                .map(|pointer| pointer.log_start),
+            _ => None,
+        };
         let newest = self.segments.read().last().map(|f| f.first.next_offset);
         // Segment boundaries differ between replicas, so each replica rolls the segment that has
         // records to compact.
@@ -223,9 +230,8 @@ impl RaftLog {
             return (self.shared)
                 .with_spare(Allowance::Half, || self.start_file(state, len, limit));
         }
-        let leaves_nothing = kind == EntryKind::LogStart
-            && start.is_some_and(|start| start >= end)
-            && newest.is_some_and(|first| first < end);
+        let leaves_nothing =
+            start.is_some_and(|start| start >= end) && newest.is_some_and(|first| first < end);
         if leaves_nothing {
             let limit = self.config().segment_bytes.max(FIRST_FRAME + len);
             let shared = self.shared.clone();

@@ -2,7 +2,7 @@
 
 use super::snapshots::{created, leader, newest, produce, seal_all, transfer};
 use super::*;
-use crate::Install;
+use crate::{Install, TierPointer, TierUpdate};
 
 /// Runs only the checkpoints that were requested, as an idle broker does. Returns their number.
 fn run_requested_checkpoints(store: &Store) -> usize {
@@ -86,4 +86,23 @@ fn deletion_resumes_when_an_installation_is_journaled() {
     run_pending_work(&store);
     run_requested_checkpoints(&store);
     assert!(!log.has_segment_below(20));
+}
+
+#[test]
+fn a_tier_entry_that_expires_all_records_deletes_the_active_segment() {
+    let (store, log) = leader(&FaultDisk::new(1));
+    commit_all(&store, &log);
+    let log_start = log.records().high_watermark();
+    let update = TierUpdate {
+        previous: log.tier(),
+        pointer: TierPointer {
+            log_start,
+            ..TierPointer::default()
+        },
+    };
+    log.append_tier(5, &update, 2_000).unwrap();
+    commit_all(&store, &log);
+    seal_all(&store);
+    run_requested_checkpoints(&store);
+    assert_eq!(log.segments().read()[0].first.next_offset, log_start);
 }
