@@ -1,7 +1,7 @@
 //! A group consumer's offsets in a transaction.
 //!
 //! The coordinator checks only that the member owns a partition now. Records are also delivered again
-//! if their partition is missing from the commit, or was assigned anew since they were returned.
+//! if their partition is missing from the commit, or was reassigned since they were returned.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -87,7 +87,7 @@ async fn check_tier(context: &Context) {
     assert!(report.damage.is_empty(), "INV-14: {report:?}");
 }
 
-/// Writes and reads a record after the store has failed for good.
+/// Writes and reads a record while every request to the store fails.
 pub(super) async fn check_without_store(context: &Context, cluster: &Cluster) {
     for member in cluster.up() {
         change(member.host(), |condition| {
