@@ -20,6 +20,7 @@ const EPOCH_MS: i64 = 1_800_000_000_000;
 
 enum Slot {
     Record(Entry),
+    Copy(Entry),
     Progress(DeliveryProgress),
     /// An aborted record or a marker.
     Gap,
@@ -92,9 +93,10 @@ impl World {
         *next += offsets.len() as i32;
         let mut previous = None;
         for offset in offsets {
-            let Slot::Record(entry) = self.log[*offset as usize] else {
+            let (Slot::Record(entry) | Slot::Copy(entry)) = self.log[*offset as usize] else {
                 return Err(format!("{offset} is not a record"));
             };
+            let offset = &entry.offset();
             let key = (entry.time_ms().unwrap_or(0), *offset);
             ensure!(!self.early.contains(&key), "{offset} is early");
             ensure!(
@@ -109,19 +111,40 @@ impl World {
         Ok(())
     }
 
+    /// Deletes old records, and copies some of those that prevent that.
+    fn clean(&mut self, rng: &mut Rng, schedule: &mut Schedule) {
+        let wanted = schedule.end() - rng.pick(&[0, 50, 300]);
+        let Some((before, progress)) = schedule.plan_deletion(wanted) else {
+            return;
+        };
+        if before > self.log_start && !rng.chance(self.faults) {
+            self.log.extend(progress.map(Slot::Progress));
+            if !rng.chance(self.faults) {
+                self.log_start = before;
+            }
+        }
+        let records = schedule.records_to_copy(wanted, u64::MAX).into_iter();
+        self.log
+            .extend(records.take(rng.pick(&[0, 0, 3, 30])).map(Slot::Copy));
+    }
+
     fn work(&mut self, rng: &mut Rng, Leader { term, schedule }: &mut Leader) -> Check {
         let leads = *term == self.term;
-        schedule.trim(self.log_start);
+        if leads {
+            schedule.trim(self.log_start);
+        }
         for offset in schedule.end()..self.stable.min(schedule.end() + rng.pick(&[3, 10_000])) {
             match self.log[offset as usize] {
                 Slot::Record(entry) if !schedule.index(entry) => break,
+                Slot::Copy(entry) => {
+                    schedule.skip_to(offset + 1);
+                    schedule.index_copies(&[(entry, offset)]);
+                }
                 _ => schedule.skip_to(offset + 1),
             }
         }
         if leads && rng.chance(5) {
-            self.log_start = self
-                .log_start
-                .max(schedule.update_start() - rng.pick(&[0, 50]));
+            self.clean(rng, schedule);
         }
         match schedule.step(Some(self.now_ms)) {
             Some(Step::AllocateProducer) => {

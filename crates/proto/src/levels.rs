@@ -44,3 +44,6 @@ pub const PLACEMENT_LEVEL: u32 = 15;
 
 /// The level from which checkpoints write only what has changed.
 pub const INCREMENTAL_CHECKPOINTS_LEVEL: u32 = 16;
+
+/// The level from which a delay topic copies waiting records to its end, to delete old segments.
+pub const DELAY_COPIES_LEVEL: u32 = 17;

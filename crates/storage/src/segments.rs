@@ -228,6 +228,18 @@ impl SegmentList {
             .sum()
     }
 
+    /// The size of the segments that end after `offsets.start` and start before `offsets.end`. A trim
+    /// from the first offset frees them if the second is a segment's end. Performs no I/O.
+    pub fn bytes_freed(&self, offsets: Range<i64>) -> u64 {
+        let files = self.files.read();
+        let first = files.partition_point(|file| file.first.next_offset <= offsets.start);
+        let later = files.iter().skip(first.saturating_sub(1));
+        later
+            .take_while(|file| file.first.next_offset < offsets.end)
+            .map(|file| file.end())
+            .sum()
+    }
+
     /// All segments except the last.
     pub(crate) fn closed_segments(&self) -> Vec<SegmentSpan> {
         self.files.read().windows(2).map(SegmentSpan::of).collect()

@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
 
 /// The features of each level. Levels below that of compaction are enabled on first use.
-const LEVELS: [(u32, &str); 15] = [
+const LEVELS: [(u32, &str); 16] = [
     (
         2,
         "users, ACLs, quotas; classic groups survive coordinator failover",
@@ -51,6 +51,10 @@ const LEVELS: [(u32, &str); 15] = [
     (14, "delayed delivery"),
     (15, "continuous balancing; `topic set-replication-factor`"),
     (16, "incremental checkpoints and grouped syncs"),
+    (
+        17,
+        "delay topics that free the space behind distant records",
+    ),
 ];
 const NEWEST: u32 = LEVELS[LEVELS.len() - 1].0;
 /// Maximum number of concurrent topic configuration requests.

@@ -16,9 +16,13 @@ use timberline_tier::History;
 
 use crate::base::api_errors::{from_record, from_tier};
 
-/// Marks a progress record. Its value is the format's version.
+/// Marks the broker's records. In a progress record, its value is the format's version.
 const PROGRESS: &str = "timberline-delivery-progress";
 const VERSION: &str = "1";
+/// An older broker must refuse a progress that depends on copies.
+const VERSION_WITH_COPIES: &str = "2";
+/// In the copy of a waiting record, the value is this prefix and the original's offset.
+const COPY_OF: &str = "copy:";
 /// A record must fit into a call between brokers.
 pub(super) const RECORD_BYTES_MAX: usize = 3 << 20;
 const READ_BYTES: usize = 256 << 10;
@@ -35,6 +39,34 @@ fn header<'a>(record: &'a Record, name: &str) -> Option<&'a Header> {
 
 pub(super) fn is_progress(record: &Record) -> bool {
     header(record, PROGRESS).is_some()
+}
+
+/// Turns a copy into its original, and returns whether it was one.
+fn restore_original(record: &mut Record) -> bool {
+    let original = record
+        .headers
+        .last()
+        .filter(|last| last.key == PROGRESS)
+        .and_then(|mark| {
+            str::from_utf8(mark.value.as_deref()?)
+                .ok()?
+                .strip_prefix(COPY_OF)?
+                .parse()
+                .ok()
+        });
+    let Some(offset) = original.filter(|offset| (0..record.offset).contains(offset)) else {
+        return false;
+    };
+    record.headers.pop();
+    record.offset = offset;
+    true
+}
+
+fn version_of(progress: &DeliveryProgress) -> &'static str {
+    match progress.copied_below {
+        0 => VERSION,
+        _ => VERSION_WITH_COPIES,
+    }
 }
 
 /// A record's delivery time, if it names one.
@@ -56,7 +88,7 @@ pub(super) fn size_of(record: &Record) -> usize {
 
 pub(super) fn encode_progress(progress: &DeliveryProgress, now_ms: i64) -> Result<Batch, ApiError> {
     let mut builder = BatchBuilder::with_options(BatchOptions::default());
-    let headers = [Header::new(PROGRESS, Some(VERSION))];
+    let headers = [Header::new(PROGRESS, Some(version_of(progress)))];
     builder
         .append(
             now_ms,
@@ -69,16 +101,16 @@ pub(super) fn encode_progress(progress: &DeliveryProgress, now_ms: i64) -> Resul
 }
 
 fn decode_progress(record: &Record) -> Result<DeliveryProgress, ApiError> {
-    let is_known = header(record, PROGRESS)
-        .is_some_and(|header| header.value.as_deref() == Some(VERSION.as_bytes()));
+    let version = header(record, PROGRESS).and_then(|header| header.value.as_deref());
     let progress = record
         .value
         .clone()
-        .filter(|_| is_known)
-        .and_then(|value| DeliveryProgress::decode(value).ok());
+        .and_then(|value| DeliveryProgress::decode(value).ok())
+        .filter(|progress| version == Some(version_of(progress).as_bytes()));
     let describes_earlier_offsets = |progress: &DeliveryProgress| {
         let pending = progress.pending.iter().flat_map(|pending| &pending.range);
         (0..=record.offset).contains(&progress.start_offset)
+            && (progress.copied_below..=record.offset).contains(&progress.copies_end)
             && progress
                 .delivered
                 .iter()
@@ -97,6 +129,8 @@ fn decode_progress(record: &Record) -> Result<DeliveryProgress, ApiError> {
 #[derive(Default)]
 pub(super) struct Chunk {
     pub(super) entries: Vec<Entry>,
+    /// Copies of records, with their own offsets.
+    pub(super) copies: Vec<(Entry, i64)>,
     pub(super) last_progress: Option<Record>,
     pub(super) end: i64,
 }
@@ -118,7 +152,9 @@ impl Chunk {
         remove_aborted(aborted, &mut batches);
         for batch in batches {
             let batch = Batch::parse(batch).map_err(invalid)?;
-            if batch.header().base_offset >= chunk.end || chunk.entries.len() >= READ_RECORDS {
+            if batch.header().base_offset >= chunk.end
+                || chunk.entries.len() + chunk.copies.len() >= READ_RECORDS
+            {
                 chunk.end = chunk.end.min(batch.header().base_offset);
                 break;
             }
@@ -136,18 +172,23 @@ impl Chunk {
         Ok(chunk)
     }
 
-    fn add(&mut self, record: Record) {
+    fn add(&mut self, mut record: Record) {
+        let (offset, is_copy) = (record.offset, restore_original(&mut record));
         if is_progress(&record) {
             self.last_progress = Some(record);
             return;
         }
         let bytes = size_of(&record);
         let time = time_of(&record).ok().filter(|_| bytes <= RECORD_BYTES_MAX);
-        self.entries.push(Entry::new(
+        let entry = Entry::new(
             time.map(|time| time.unwrap_or(UNTIMED)),
             record.offset,
             bytes,
-        ));
+        );
+        match is_copy {
+            true => self.copies.push((entry, offset)),
+            false => self.entries.push(entry),
+        }
     }
 
     pub(super) fn progress(&self) -> Result<Option<DeliveryProgress>, ApiError> {
@@ -162,11 +203,17 @@ fn missing(offset: i64) -> ApiError {
     )
 }
 
+/// Where a batch of waiting records is appended.
+pub(super) enum Destination {
+    Target(ProducerStamp),
+    SameLog,
+}
+
 /// Copies the records at these offsets into one batch, in the given order.
 pub(super) fn copy(
     log: &History,
     offsets: &[i64],
-    stamp: ProducerStamp,
+    destination: Destination,
     now_ms: i64,
 ) -> Result<Batch, ApiError> {
     let (mut sorted, limits) = (offsets.to_vec(), Limits::stored());
@@ -201,7 +248,14 @@ pub(super) fn copy(
         ..BatchOptions::default()
     });
     for offset in offsets {
-        let record = &records[sorted.partition_point(|other| other < offset)];
+        let record = &mut records[sorted.partition_point(|other| other < offset)];
+        restore_original(record);
+        if let Destination::SameLog = destination {
+            record.headers.push(Header::new(
+                PROGRESS,
+                Some(format!("{COPY_OF}{}", record.offset)),
+            ));
+        }
         builder
             .append(
                 now_ms,
@@ -211,7 +265,11 @@ pub(super) fn copy(
             )
             .map_err(invalid)?;
     }
-    builder.build(Some(stamp)).map_err(invalid)
+    let stamp = match destination {
+        Destination::Target(stamp) => Some(stamp),
+        Destination::SameLog => None,
+    };
+    builder.build(stamp).map_err(invalid)
 }
 
 #[cfg(test)]
@@ -246,9 +304,34 @@ mod tests {
             start_offset: 2,
             delivered: vec![range(5, 100, 3)],
             pending: Some(pending),
+            ..Default::default()
         };
         assert_eq!(decode_progress(&record).unwrap(), expected);
         record.offset = 8;
         assert!(decode_progress(&record).is_err());
+    }
+
+    #[test]
+    fn the_first_format_of_copies_opens() {
+        let mut chunk = Chunk::default();
+        for (offset, mark) in [(8, "copy:2"), (9, "2")] {
+            chunk.add(Record {
+                offset,
+                timestamp: 0,
+                key: None,
+                value: Some(Bytes::from_static(include_bytes!(
+                    "../../tests/fixtures/delivery-progress-v2.bin"
+                ))),
+                headers: vec![Header::new("timberline-delivery-progress", Some(mark))],
+            });
+        }
+        let expected = DeliveryProgress {
+            start_offset: 2,
+            copied_below: 7,
+            copies_end: 9,
+            ..Default::default()
+        };
+        assert_eq!(chunk.progress().unwrap(), Some(expected));
+        assert!(matches!(chunk.copies[..], [(entry, 8)] if entry.offset() == 2));
     }
 }

@@ -2,9 +2,10 @@
 //!
 //! - `release`: makes the records of a topic with `delivery.delay.ms` readable, on every replica.
 //! - `scheduler`: moves the records of a delay topic to its target, on the leader. `log` reads them.
-//! - `admission`: checks new records. `status`: descriptions and metrics.
+//! - `admission`: checks new records. `cleanup`: deletes old ones. `status`: descriptions and metrics.
 
 mod admission;
+mod cleanup;
 mod log;
 mod release;
 mod scheduler;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
-use timberline_record::ProducerStamp;
+use timberline_record::{Batch, ProducerStamp};
 use timberline_replica::WriteOptions;
 use timberline_runtime::sync::Mutex;
 use timberline_state::delays::overdue::{Now, Overdue};
@@ -18,9 +18,10 @@ use timberline_state::metadata::plan::delivery_target;
 use timberline_state::metadata::table::id_bytes;
 use timberline_state::topic::delivery::RESTORED;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use super::log::{self, Chunk};
+use super::cleanup::Cleanup;
+use super::log::{self, Chunk, Destination};
 use super::{Delayed, NO_AGREED_TIME, TICK};
 use crate::base::api_errors;
 use crate::base::backoff::Backoff;
@@ -32,7 +33,6 @@ use crate::replication::shard::Work;
 
 /// The pause after a batch that was not full. It limits the number of progress records.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
-const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKOFF: Backoff = Backoff::gradual(Duration::from_millis(20), TICK);
 
@@ -49,7 +49,7 @@ pub(super) struct Scheduler {
     /// Locked after `schedule`.
     pub(super) overdue: Mutex<Overdue>,
     /// The offset of the last progress record. A mirror needs it, however late that runs.
-    progress_offset: AtomicI64,
+    pub(super) progress_offset: AtomicI64,
     /// High watermarks that the last stable offset has not reached, and when they were first seen.
     pub(super) blocked: Mutex<VecDeque<(i64, i64)>>,
 }
@@ -101,7 +101,7 @@ impl Scheduler {
 
     /// Runs until the leadership or the settings change.
     pub(super) async fn run(&self, delivered: &AtomicU64) {
-        let (mut backoff, mut trimmed_at, signal) = (BACKOFF, Instant::now(), Signal::new());
+        let (mut backoff, mut cleanup, signal) = (BACKOFF, Cleanup::new(), Signal::new());
         let partition = &self.replica.partition;
         while self.leads() {
             let (is_wanted, stable) = (self.is_wanted(), partition.ends().stable);
@@ -110,15 +110,9 @@ impl Scheduler {
                 false => self.load().await.map(|()| true),
             };
             *self.replica.problem.lock() = result.as_ref().err().map(|error| error.message.clone());
-            if result.is_ok()
-                && is_wanted
-                && !self.is_paused
-                && trimmed_at.elapsed() >= TRIM_INTERVAL
-            {
-                self.trim().await;
-                trimmed_at = Instant::now();
-            }
-            match result {
+            let is_copying =
+                result.is_ok() && is_wanted && !self.is_paused && cleanup.step(self).await;
+            match result.map(|has_worked| has_worked || is_copying) {
                 Ok(true) => backoff.reset(),
                 _ if !is_wanted => return,
                 Err(_) => backoff.wait().await,
@@ -223,13 +217,22 @@ impl Scheduler {
             }
             let chunk = self.read(start..ends.stable).await?;
             let mut schedule = self.schedule.lock();
-            if !chunk.entries.iter().all(|entry| schedule.index(*entry)) {
+            let has_room = chunk.entries.iter().all(|entry| schedule.index(*entry));
+            if has_room {
+                schedule.skip_to(chunk.end);
+            }
+            schedule.index_copies(&chunk.copies);
+            if !has_room {
                 return Ok(());
             }
-            schedule.skip_to(chunk.end);
             if self.has_stopped()
+                && self.is_loaded()
                 && let Some(progress) = chunk.progress()?
             {
+                if schedule.lacks_records_of(&progress, ends.log_start) {
+                    self.is_loaded.store(false, Ordering::Release);
+                    return Ok(());
+                }
                 schedule.follow(progress);
             }
         }
@@ -309,11 +312,18 @@ impl Scheduler {
         ))
     }
 
-    async fn store(&self, progress: &pb::DeliveryProgress) -> Result<(), ApiError> {
+    pub(super) async fn store(&self, progress: &pb::DeliveryProgress) -> Result<(), ApiError> {
+        let batch = log::encode_progress(progress, self.replica.host.replicas.clock.now_ms())?;
+        self.progress_offset
+            .store(self.append(batch).await?, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Appends to the delay topic in this term, and returns the first offset after the commit.
+    pub(super) async fn append(&self, batch: Batch) -> Result<i64, ApiError> {
         let Delayed {
             host, partition, ..
         } = &*self.replica;
-        let batch = log::encode_progress(progress, host.replicas.clock.now_ms())?;
         let (bytes, (sender, outcome)) = (batch.bytes().len() as u64, oneshot::channel());
         let ticket = Ticket::for_broker(sender, host.budget.reserve(partition, bytes)?, bytes);
         let rules = WriteOptions {
@@ -331,10 +341,7 @@ impl Scheduler {
         outcome
             .await
             .map_err(|_| api_errors::draining())?
-            .map(|acked| {
-                self.progress_offset
-                    .store(acked.base_offset, Ordering::Relaxed)
-            })
+            .map(|acked| acked.base_offset)
             .map_err(|error| *error)
     }
 
@@ -358,7 +365,7 @@ impl Scheduler {
         let now_ms = host.replicas.clock.now_ms();
         let batch = self
             .replica
-            .with_log(move |log| log::copy(log, &offsets, stamp, now_ms))
+            .with_log(move |log| log::copy(log, &offsets, Destination::Target(stamp), now_ms))
             .await?;
         let request = pb::AppendDeadLetters {
             topic_id: pending.target_id,
@@ -371,42 +378,5 @@ impl Scheduler {
                 message: format!("cannot write to the target: {}", error.message),
                 ..error
             })
-    }
-
-    /// Deletes old segments without waiting records. The next call repeats a failed attempt.
-    async fn trim(&self) {
-        let replica = Arc::clone(&self.replica);
-        let needed = self
-            .schedule
-            .lock()
-            .update_start()
-            .min(self.progress_offset.load(Ordering::Relaxed));
-        let trimmed = self.replica.with_log(move |_| {
-            let Delayed {
-                host,
-                topic,
-                partition,
-                ..
-            } = &*replica;
-            let age_ms = topic.config.load().delivery.delivered_retention_ms();
-            let expired = partition.log.local_retention_target(
-                &host.replicas.clock.ages(),
-                None,
-                Some(age_ms),
-            );
-            let (before, (reply, _)) = (expired.min(Some(needed)), oneshot::channel());
-            if before > Some(partition.ends().log_start) {
-                host.replicas.shards.submit(
-                    partition.replica,
-                    Work::Trim {
-                        replica: partition.replica,
-                        before,
-                        reply,
-                    },
-                );
-            }
-            Ok(())
-        });
-        let _ = trimmed.await;
     }
 }

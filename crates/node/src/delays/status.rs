@@ -177,15 +177,13 @@ impl Delays {
                 start_offset,
                 ..scheduler.status()
             });
-            let first = scheduler
-                .schedule
-                .lock()
-                .first(request.max_records as usize);
+            let mut schedule = scheduler.schedule.lock();
+            let first = schedule.first(request.max_records as usize);
             response
                 .records
                 .extend(first.into_iter().map(|entry| ScheduledRecord {
                     partition: partition.number,
-                    offset: entry.offset(),
+                    offset: schedule.location(entry),
                     deliver_at_ms: entry.time_ms(),
                 }));
             keep_first(&mut response.records, request.max_records);

@@ -350,6 +350,12 @@ pub struct DeliveryProgress {
     pub delivered: ::prost::alloc::vec::Vec<ScheduleRange>,
     #[prost(message, optional, tag = "3")]
     pub pending: ::core::option::Option<PendingDelivery>,
+    /// Each waiting record below `copied_below` has a copy from there to below `copies_end`. A log start
+    /// beyond `copied_below` comes from a user's trim, which cancels the copies too.
+    #[prost(int64, tag = "4")]
+    pub copied_below: i64,
+    #[prost(int64, tag = "5")]
+    pub copies_end: i64,
 }
 /// The records below `end_offset` whose delivery time and offset, compared in that order, are at most
 /// `time_ms` and `offset`.

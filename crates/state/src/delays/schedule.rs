@@ -6,8 +6,10 @@
 //! **Invariant.** A batch is sent only after a committed progress record has named its records,
 //! producer ID and sequence. Every later leader sends the same, so the target detects a repetition.
 
+mod copies;
+
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, BinaryHeap};
 
 use bytes::Bytes;
 use timberline_proto::internal::{DeliveryProgress, PendingDelivery, ScheduleRange};
@@ -26,6 +28,10 @@ timberline_record::injected_bugs! {
         CoverAllDue,
         /// The first offset to keep ignores the pending batch.
         TrimPending,
+        /// A new leader delivers before it has indexed the copies of deleted records.
+        IgnoreCopiesEnd,
+        /// A record is indexed again for its copy.
+        IndexCopyTwice,
     ];
 }
 
@@ -65,7 +71,8 @@ impl Entry {
         (self.0 >> 20) as i64
     }
 
-    fn bytes(self) -> usize {
+    /// An upper bound on the record's size without compression.
+    pub fn bytes(self) -> usize {
         (self.0 as usize & SIZE_MASK) * SIZE_UNIT
     }
 
@@ -101,6 +108,8 @@ pub struct Schedule {
     waiting: BinaryHeap<Reverse<Entry>>,
     /// The records of the pending batch.
     batch: Vec<Entry>,
+    /// The offset of the last copy of each indexed record that has one.
+    copies: BTreeMap<i64, i64>,
     /// Whether the last batch has left due records.
     has_backlog: bool,
     /// The highest offset of a record that cannot be delivered.
@@ -153,7 +162,7 @@ impl Schedule {
         if entry.offset() >= self.end && !entry.is_delivered(&self.progress) {
             if pending.is_some_and(|range| entry.is_in(&range)) {
                 self.batch.push(entry);
-            } else if self.is_full()
+            } else if self.is_full() && self.has_all_copies()
                 || self.has_backlog && self.progress.delivered.len() >= RANGES_MAX
             {
                 return false;
@@ -175,50 +184,66 @@ impl Schedule {
 
     /// Forgets the records that were deleted.
     pub fn trim(&mut self, log_start: i64) {
-        if log_start > self.progress.start_offset {
+        if log_start > self.progress.start_offset.max(self.progress.copied_below) {
+            // A mirror does not copy trims, so the progress must say that copies are cancelled.
+            self.has_changed |= self.copies.range(..log_start).next().is_some();
             self.follow(DeliveryProgress {
                 start_offset: log_start,
                 ..self.progress.clone()
             });
         }
+        self.skip_to(log_start);
     }
 
     /// Adopts the progress of the topic that this one is a paused copy of.
     pub fn follow(&mut self, progress: DeliveryProgress) {
-        self.waiting
-            .retain(|Reverse(entry)| !entry.is_delivered(&progress));
-        self.batch.retain(|entry| !entry.is_delivered(&progress));
+        let mut waits = |entry: &Entry| {
+            let is_delivered = entry.is_delivered(&progress);
+            if is_delivered {
+                self.copies.remove(&entry.offset());
+            }
+            !is_delivered
+        };
+        self.waiting.retain(|Reverse(entry)| waits(entry));
+        self.batch.retain(waits);
         self.last_invalid
             .take_if(|offset| *offset < progress.start_offset);
         self.skip_to(progress.start_offset);
         self.progress = progress;
     }
 
-    /// The first offset that is still needed. Examines every entry.
-    pub fn start(&self) -> i64 {
+    fn entries(&self) -> impl Iterator<Item = Entry> {
         let batch = self
             .batch
             .iter()
             .filter(|_| !Bug::TrimPending.is_injected(self.bug));
-        let offsets = self
-            .waiting
+        self.waiting
             .iter()
             .map(|Reverse(entry)| entry)
             .chain(batch)
-            .map(|entry| entry.offset());
-        offsets.min().unwrap_or(self.end)
+            .copied()
     }
 
-    /// Notes and returns [`Schedule::start`], and frees unused memory.
-    pub fn update_start(&mut self) -> i64 {
-        let start = self.start();
+    /// The first offset that is still needed. Examines every entry.
+    pub fn start(&self) -> i64 {
+        self.entries()
+            .map(|entry| self.location(entry))
+            .min()
+            .unwrap_or(self.end)
+    }
+
+    /// Notes the original offset of the oldest waiting record, and frees unused memory.
+    fn update_start(&mut self) {
+        let start = self.entries().map(Entry::offset).min().unwrap_or(self.end);
         self.waiting
             .shrink_to((2 * self.waiting.len()).next_power_of_two());
         self.progress
             .delivered
             .retain(|range| range.end_offset > start);
         self.progress.start_offset = start;
-        start
+        if start >= self.progress.copied_below {
+            (self.progress.copied_below, self.progress.copies_end) = (0, 0);
+        }
     }
 
     /// The records that are due first.
@@ -266,6 +291,9 @@ impl Schedule {
 
     /// The next step. Without a time, only a delivery that has begun is completed.
     pub fn step(&mut self, now_ms: Option<i64>) -> Option<Step> {
+        if !self.has_all_copies() {
+            return None;
+        }
         if self.progress.pending.is_none() {
             self.has_backlog = false;
             if let Some(now_ms) =
@@ -288,7 +316,10 @@ impl Schedule {
         is_indexed.then(|| {
             Step::Send(
                 pending,
-                self.batch.iter().map(|entry| entry.offset()).collect(),
+                self.batch
+                    .iter()
+                    .map(|entry| self.location(*entry))
+                    .collect(),
             )
         })
     }
@@ -350,6 +381,9 @@ impl Schedule {
             self.producer = None;
             return self.waiting.extend(batch.into_iter().map(Reverse));
         };
+        for entry in batch {
+            self.copies.remove(&entry.offset());
+        }
         let adds_records = |old: &ScheduleRange| {
             old.end_offset > new.end_offset || (old.time_ms, old.offset) > (new.time_ms, new.offset)
         };

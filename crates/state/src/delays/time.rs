@@ -45,7 +45,7 @@ pub fn check(time_ms: i64, now_ms: i64, max_delay_ms: i64) -> Result<(), String>
             "the delivery time {time_ms} is more than a day before the cluster's time, {now_ms}"
         )),
         delay if delay > max_delay_ms + TOLERANCE_MS => Err(format!(
-            "the delay of {delay} ms exceeds the limit of {max_delay_ms} ms, which is the delay topic's retention.ms"
+            "the delay of {delay} ms exceeds the limit of {max_delay_ms} ms, which is the delay topic's retention.ms; `delay enable --max-delay` or `max_delay` sets it"
         )),
         _ => Ok(()),
     }
