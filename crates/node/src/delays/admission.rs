@@ -1,4 +1,5 @@
-//! Checks the records that clients write to a delay topic, so that each can be delivered later.
+//! Checks the records that clients write to a delay topic or its target, so that each is delivered on
+//! time.
 
 use timberline_proto::detail;
 use timberline_proto::error::ApiError;
@@ -7,12 +8,16 @@ use timberline_record::{
 };
 use timberline_state::delays::schedule::WAITING_MAX;
 use timberline_state::delays::time;
+use timberline_state::metadata::plan::delay_topic_of;
 use timberline_storage::SequenceCheck;
 
 use super::Delays;
 use super::log::{RECORD_BYTES_MAX, is_progress, size_of, time_of};
 use super::scheduler::Scheduler;
 use crate::replication::partition::{Partition, TopicHandle};
+
+/// A delivered record may be written again at once, through a broker whose time is slightly behind.
+const SKEW_MS: i64 = 100;
 
 /// Whether the record can be delivered, and a batch with only this record is within the limit.
 fn fits(record: &Record, batch_bytes_max: usize) -> bool {
@@ -89,14 +94,47 @@ impl Delays {
         }
     }
 
+    /// Checks a record that is written directly to a target, where it cannot wait.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` with the record's index, unless it names no time or a past one.
+    fn check_due(
+        &self,
+        target: &TopicHandle,
+        (index, record): (i32, &Record),
+    ) -> Result<(), ApiError> {
+        let (replicas, name) = (&self.host.replicas, &target.name);
+        let flaw = match time_of(record) {
+            Ok(Some(ms)) if ms > replicas.clock.now_ms() + SKEW_MS => {
+                "its delivery time is in the future".to_owned()
+            }
+            Ok(_) => return Ok(()),
+            Err(flaw) => flaw,
+        };
+        let source = delay_topic_of(&replicas.metadata.table(), name)
+            .map_or("its delay topic".to_owned(), |source| {
+                format!("`{}`", source.name)
+            });
+        let message = format!(
+            "record {index} of the batch has the header {}, but cannot wait in `{name}`: {flaw}; write it to {source}",
+            time::DELIVER_AT
+        );
+        Err(Delays::rejection(message).with_detail(detail::RECORD_INDEX, index))
+    }
+
+    /// Checks a record for a delay topic with this target, or else for a target itself.
+    ///
     /// # Errors
     /// `INVALID_ARGUMENT` with the record's index.
     pub(crate) fn check_record(
         &self,
         topic: &TopicHandle,
-        target: &TopicHandle,
+        target: Option<&TopicHandle>,
         (index, record): (i32, &Record),
     ) -> Result<(), ApiError> {
+        let Some(target) = target else {
+            return self.check_due(topic, (index, record));
+        };
         let (config, clock) = (target.config.load(), &self.host.replicas.clock);
         let bytes_max = config.max_message_bytes.min(RECORD_BYTES_MAX);
         let checked = match time_of(record) {

@@ -159,7 +159,7 @@ impl Session {
                     ..error
                 })?;
             if let Some(target) = &targets[kind] {
-                check_delayed(&self.node, &topics[kind], target, (index, record))?;
+                check_delayed(&self.node, &topics[kind], Some(target), (index, record))?;
             }
         }
         let validated = targets[0].as_ref().unwrap_or(&topics[0]);

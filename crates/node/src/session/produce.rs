@@ -100,9 +100,9 @@ impl Session {
         let config = topic.config.load();
         let batch = check_batch(node, &config, batch, mode)?;
         let had_time = node.clock.is_agreed();
-        let target = match config.delivery.target {
-            Some(_) => self.admit_delayed(&topic, &partition, &batch)?,
-            None => None,
+        let target = match config.delivery.target.is_some() || topic.is_delivery_target() {
+            true => self.admit_delayed(&topic, &partition, &batch)?,
+            false => None,
         };
         if !target
             .as_ref()
@@ -145,7 +145,8 @@ impl Session {
         })))
     }
 
-    /// Checks a batch for a delay topic. Returns the target, whose schema validation applies.
+    /// Checks a batch for a delay topic or a target. For the former, returns the target, whose schema
+    /// validation applies.
     fn admit_delayed(
         &self,
         topic: &TopicHandle,
@@ -156,17 +157,15 @@ impl Session {
         if let SequenceCheck::Duplicate { .. } = partition.log.check_producer(batch.header()) {
             return Ok(None);
         }
-        let Some(target) = self.target_of(topic)? else {
-            return Ok(None);
-        };
+        let (delays, target) = (&self.node.delays, self.target_of(topic)?);
         let invalid = |error| api_errors::from_record(&error);
         for (index, record) in (0..).zip(batch.records(&Limits::stored()).map_err(invalid)?) {
-            self.node
-                .delays
-                .check_record(topic, &target, (index, &record.map_err(invalid)?))?;
+            delays.check_record(topic, target.as_deref(), (index, &record.map_err(invalid)?))?;
         }
-        self.node.delays.check_room(partition, batch.header())?;
-        Ok(Some(target))
+        if target.is_some() {
+            delays.check_room(partition, batch.header())?;
+        }
+        Ok(target)
     }
 }
 

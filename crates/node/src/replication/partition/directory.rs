@@ -1,9 +1,9 @@
 //! Maps topic IDs and names to locally hosted partitions. Written by the metadata backend and read
 //! by every request.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use arc_swap::ArcSwap;
 use timberline_proto::error::{ApiError, Reason};
@@ -21,6 +21,8 @@ pub(crate) struct TopicHandle {
     pub(crate) id: Uuid,
     pub(crate) name: String,
     pub(crate) config: ArcSwap<TopicConfig>,
+    /// Whether a delay topic names this one as its target.
+    is_target: AtomicBool,
     /// Indexed by partition number. `None` means that the partition is hosted elsewhere.
     partitions: RwLock<Vec<Option<Arc<Partition>>>>,
 }
@@ -31,8 +33,13 @@ impl TopicHandle {
             id,
             name,
             config: ArcSwap::from_pointee(config),
+            is_target: AtomicBool::new(false),
             partitions: RwLock::new(Vec::new()),
         })
+    }
+
+    pub(crate) fn is_delivery_target(&self) -> bool {
+        self.is_target.load(Ordering::Acquire)
     }
 
     pub(crate) fn partition_count(&self) -> usize {
@@ -96,6 +103,32 @@ pub(crate) struct Directory {
 struct Topics {
     by_id: HashMap<Uuid, Arc<TopicHandle>>,
     by_name: HashMap<String, Uuid>,
+    /// Each delay topic's target and ID.
+    targets: BTreeSet<(String, Uuid)>,
+}
+
+impl Topics {
+    /// Adds or removes a topic's entry in `targets`, if it is a delay topic.
+    fn set_delivering(&mut self, topic: &TopicHandle, is_present: bool) {
+        if let Some(target) = &topic.config.load().delivery.target {
+            match is_present {
+                true => self.targets.insert((target.clone(), topic.id)),
+                false => self.targets.remove(&(target.clone(), topic.id)),
+            };
+            self.update_target(target);
+        }
+    }
+
+    fn update_target(&self, name: &str) {
+        if let Some(topic) = self.by_name.get(name).and_then(|id| self.by_id.get(id)) {
+            let mut sources = self
+                .targets
+                .range((name.to_owned(), Uuid::nil())..=(name.to_owned(), Uuid::max()));
+            topic
+                .is_target
+                .store(sources.next().is_some(), Ordering::Release);
+        }
+    }
 }
 
 impl Directory {
@@ -155,7 +188,28 @@ impl Directory {
     pub(crate) fn insert(&self, topic: Arc<TopicHandle>) {
         let mut topics = self.topics.write();
         topics.by_name.insert(topic.name.clone(), topic.id);
-        topics.by_id.insert(topic.id, topic);
+        topics.by_id.insert(topic.id, Arc::clone(&topic));
+        topics.set_delivering(&topic, true);
+        topics.update_target(&topic.name);
+    }
+
+    pub(crate) fn configure(&self, topic: &TopicHandle, config: TopicConfig) {
+        let mut topics = self.topics.write();
+        if topic.config.load().delivery.target != config.delivery.target {
+            topics.set_delivering(topic, false);
+        }
+        topic.config.store(Arc::new(config));
+        topics.set_delivering(topic, true);
+    }
+
+    /// The IDs of all delay topics.
+    pub(crate) fn delay_topics(&self) -> BTreeSet<Uuid> {
+        self.topics
+            .read()
+            .targets
+            .iter()
+            .map(|(_, id)| *id)
+            .collect()
     }
 
     /// Removes a topic and closes its partitions.
@@ -164,6 +218,7 @@ impl Directory {
             let mut topics = self.topics.write();
             let topic = topics.by_id.remove(&id)?;
             topics.by_name.remove(&topic.name);
+            topics.set_delivering(&topic, false);
             topic
         };
         for partition in topic.hosted() {

@@ -90,14 +90,13 @@ pub(super) async fn produce_once(
     let topic = session.topic(Operation::Write, request.topic.as_ref())?;
     check_keys(node, &topic, &request.records)?;
     let (stamp, had_time) = (stamp(&request)?, node.clock.is_agreed());
-    let target = match is_delayed_duplicate(node, &topic, stamp, &request) {
-        true => None,
-        false => session.target_of(&topic)?,
-    };
-    if let Some(target) = &target {
+    let has_delays = topic.config.load().delivery.target.is_some() || topic.is_delivery_target();
+    let mut target = None;
+    if has_delays && !is_duplicate(node, &topic, stamp, &request) {
+        target = session.target_of(&topic)?;
         for (at, record) in request.records.iter().enumerate() {
             yield_periodically(at).await;
-            check_delayed(node, &topic, target, (at as i32, record))?;
+            check_delayed(node, &topic, target.as_deref(), (at as i32, record))?;
         }
     }
     validate(node, target.as_ref().unwrap_or(&topic), &request.records).await?;
@@ -337,19 +336,18 @@ fn check_keys(node: &Node, topic: &TopicHandle, records: &[ProduceRecord]) -> Re
     }
 }
 
-/// Whether a delay topic has accepted this request before. Its target may have changed since.
-fn is_delayed_duplicate(
+/// Whether the topic has accepted this request before. Its delays may have changed since.
+fn is_duplicate(
     node: &Node,
     topic: &TopicHandle,
     stamp: Option<ProducerStamp>,
     request: &ProduceOnceRequest,
 ) -> bool {
-    let partition = request
-        .partition
-        .filter(|_| topic.config.load().delivery.target.is_some());
     let (Some(stamp), Some(partition)) = (
         stamp,
-        partition.and_then(|number| node.replicas.led_partition(topic, number).ok()),
+        request
+            .partition
+            .and_then(|number| node.replicas.led_partition(topic, number).ok()),
     ) else {
         return false;
     };
@@ -366,11 +364,11 @@ fn is_delayed_duplicate(
     )
 }
 
-/// Checks a record for a delay topic.
+/// Checks a record for a delay topic or a target.
 pub(in crate::session) fn check_delayed(
     node: &Node,
     topic: &TopicHandle,
-    target: &TopicHandle,
+    target: Option<&TopicHandle>,
     (index, record): (i32, &ProduceRecord),
 ) -> Result<(), ApiError> {
     let record = timberline_record::Record {

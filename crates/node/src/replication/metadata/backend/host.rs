@@ -369,7 +369,7 @@ impl Backend {
                 .log
                 .set_config(self.log_config(&config, topic, partition.number));
         }
-        handle.config.store(Arc::new(config));
+        self.directory.configure(&handle, config);
     }
 
     pub(super) fn drop_topic(&self, topic: &Topic) {
