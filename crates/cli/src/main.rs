@@ -47,6 +47,7 @@ mod queue;
 mod quota;
 mod runbook;
 mod runtime;
+mod scheduled;
 mod schema;
 mod selection;
 mod server;

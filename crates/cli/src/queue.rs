@@ -30,6 +30,7 @@ use crate::failure::Failure;
 use crate::group::print_reset;
 use crate::output::print;
 use crate::output::warn;
+use crate::scheduled;
 use crate::values::{From, parse_from, parse_point};
 
 /// Create, work on and inspect job queues (Kafka's share groups).
@@ -213,6 +214,8 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
             args.queue
         ));
     }
+    let topics = Vec::from_iter(targets.into_iter().map(|target| target.topic));
+    scheduled::warn_of_remaining(&admin, &topics).await;
     // A reset can add a topic to the queue.
     settings::check_for_loop(&admin, &args.queue).await;
     print_reset(args.common.output, outcomes, args.dry_run)
@@ -230,6 +233,11 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
             .topic
             .as_ref()
             .is_some_and(|name| !topics.contains(name));
+    scheduled::warn_of_remaining(
+        &admin,
+        args.topic.as_ref().map_or(&topics, std::slice::from_ref),
+    )
+    .await;
     if !args.yes {
         confirm_for(
             &admin,

@@ -21,6 +21,7 @@ use crate::backup::restore;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, print, warn};
+use crate::scheduled;
 use crate::selection::{Topics, distinct, matcher};
 use crate::values::{count, parse_pair};
 use crate::waiting::transaction_note;
@@ -312,8 +313,16 @@ async fn describe(args: DescribeArgs) -> Result<(), Failure> {
         async |name| {
             let storage = admin.describe_storage(name).await?;
             let note = transaction_note(&admin, args.common.output, |topic, _| topic == name).await;
-            let text = description_table(&storage, args.common.output.is_wide()) + &note;
-            Ok(Report::new(description_value(&storage), text))
+            let mut text = description_table(&storage, args.common.output.is_wide()) + &note;
+            let mut value = description_value(&storage);
+            if let Some(found) = scheduled::look_up(&admin, &[name.to_owned()]).await.pop() {
+                text += &format!(
+                    "\nScheduled: {}. See `timberline delay show {name}`.\n",
+                    found.text()
+                );
+                value["scheduled"] = json!([found.value()]);
+            }
+            Ok(Report::new(value, text))
         },
     )
     .await
@@ -407,6 +416,7 @@ async fn trim(args: TrimArgs) -> Result<(), Failure> {
     for name in &names {
         admin.describe_topic(name).await?;
     }
+    scheduled::warn_of_remaining(&admin, &names).await;
     if !args.dry_run && !args.yes {
         confirm_all(&admin, &names, "permanently delete these records").await?;
     }
@@ -511,6 +521,10 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
         if exists(admin.delete_topic(name, true).await.map(drop))? {
             existing.push(name.clone());
         }
+    }
+    // Otherwise the previews have this warning.
+    if args.yes && !args.dry_run {
+        scheduled::warn_of_remaining(&admin, &existing).await;
     }
     let previewed = existing.iter().filter(|_| args.dry_run || !args.yes);
     let previews: BTreeMap<_, _> = futures::stream::iter(previewed)

@@ -15,6 +15,7 @@ use crate::complete::queues;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, key_values, print, printable};
+use crate::scheduled::{self, Scheduled};
 
 /// The number of queues that a listing describes at a time.
 const CONCURRENT_DESCRIBES: usize = 8;
@@ -222,6 +223,10 @@ pub(super) async fn describe(args: DescribeArgs) -> Result<(), Failure> {
     let mut value = queue_value(&queue);
     value["settings"] = settings.as_deref().map(settings_value).into();
     value["partitions"] = queue.partitions.iter().map(partition_value).collect();
+    let scheduled = scheduled::look_up(&admin, queue.partitions.iter().map(|at| &at.topic)).await;
+    if !scheduled.is_empty() {
+        value["scheduled"] = scheduled.iter().map(Scheduled::value).collect();
+    }
     let members = queue.members.iter();
     value["members"] = members.map(|member| json!({"member": member.member_id, "client": member.client_id, "host": member.host, "topics": member.topics})).collect();
     print(args.common.output, &value, || {
@@ -245,6 +250,7 @@ pub(super) async fn describe(args: DescribeArgs) -> Result<(), Failure> {
             }
         }
         rows.push(("records", totals));
+        rows.extend(scheduled.iter().map(|found| ("scheduled", found.text())));
         if let Some(count) = queue.awaiting_redrive.filter(|count| *count > 0) {
             let bound = if queue.shares_dead_letter_topic {
                 "at most "
