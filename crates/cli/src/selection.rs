@@ -10,6 +10,7 @@ use timberline_client::Admin;
 
 use crate::complete::topics;
 use crate::failure::Failure;
+use crate::scheduled;
 
 #[derive(Debug, Args)]
 pub(crate) struct Topics {
@@ -71,6 +72,20 @@ impl Topics {
             }
         }
         Ok(found)
+    }
+
+    /// Like [`Topics::resolve`], but patterns do not match delay topics, whose records are not due.
+    pub(crate) async fn resolve_for_reading(&self, admin: &Admin) -> Result<Vec<String>, Failure> {
+        let mut names = self.resolve(admin).await?;
+        if self.regex {
+            let schedules = scheduled::look_up(admin, &names).await;
+            names.retain(|name| !schedules.iter().any(|found| found.delay_topic == *name));
+        }
+        match names.is_empty() {
+            true => Err(Failure::failed("only delay topics match")
+                .next("Read a delay topic without --regex.")),
+            false => Ok(names),
+        }
     }
 
     /// The distinct names, of which there is at least one.

@@ -9,6 +9,7 @@ use timberline_kafka::messages::{self, api_versions};
 use timberline_kafka::{Api, Code, Head, frame};
 use timberline_node::{ConnectedClient, CountedConnection};
 
+use super::listing::Library;
 use super::response::{Outcome, Pending, StartedCommit};
 use super::{Client, admin, cluster, fetch, groups, login, offsets, produce, shares, transactions};
 
@@ -149,10 +150,19 @@ pub(super) async fn begin(
         client.name.get_or_init(|| name.clone());
         client.session.set_client_name(name);
     }
+    let is_first = client.counted.get().is_none();
     client
         .counted
         .get_or_init(|| count_connection(client, &head, &message));
     if head.key == api_versions::API.key {
+        // A client whose request is too new repeats it, perhaps in version 0.
+        if let Some(request) =
+            read_api_versions(&head, &message).filter(|_| head.version > 0 || is_first)
+        {
+            client
+                .library
+                .get_or_init(|| Library::of(head.version, &request.client_software_name));
+        }
         let features = Features {
             transaction_epochs: client.session.supports_per_transaction_epochs(),
             share_groups: client.session.supports_queues(),
@@ -243,13 +253,18 @@ impl Client {
     }
 }
 
+fn read_api_versions(head: &Head, message: &Bytes) -> Option<api_versions::Request> {
+    let is_api_versions = head.key == api_versions::API.key && (0..=4).contains(&head.version);
+    is_api_versions
+        .then(|| frame::read_request(message.clone(), head.version))?
+        .ok()
+}
+
 /// Counts a connection by client software, which libraries report in their initial ApiVersions
 /// request.
 fn count_connection(client: &Client, head: &Head, message: &Bytes) -> CountedConnection {
     client.session.audit_login_once();
-    let is_api_versions = head.key == api_versions::API.key && (0..=4).contains(&head.version);
-    let decoded = is_api_versions.then(|| frame::read_request(message.clone(), head.version));
-    let decoded: api_versions::Request = decoded.and_then(Result::ok).unwrap_or_default();
+    let decoded = read_api_versions(head, message).unwrap_or_default();
     client.session.count_client(ConnectedClient {
         client_id: client.name().to_owned(),
         software: decoded.client_software_name,

@@ -187,6 +187,9 @@ pub(super) async fn metadata(
         }
     }
     let mut topics: Vec<_> = known.topics.iter().map(topic).collect();
+    if wants_all {
+        super::listing::hide_delay_topics(client, &mut topics, version);
+    }
     if request.include_topic_authorized_operations {
         for entry in &mut topics {
             let name = entry.name.as_deref().unwrap_or_default();

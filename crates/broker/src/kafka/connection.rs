@@ -68,6 +68,7 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
         host: peer.ip().to_string(),
         name: OnceLock::new(),
         counted: OnceLock::new(),
+        library: OnceLock::new(),
         fetches: tokio::sync::Mutex::new(fetch::Fetches::default()),
         share_sessions: Sessions::new(&server.share_sessions),
         login: tokio::sync::Mutex::default(),

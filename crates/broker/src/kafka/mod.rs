@@ -7,7 +7,7 @@
 //! - `connection`: framing and response ordering. `buffers`: their memory. `response`: outcomes.
 //! - `calls`: the table of supported APIs. `error`: Kafka error codes.
 //! - `produce`, `fetch`: zero-copy record transfer. `offsets`: offset lookups.
-//! - `joining`: adds partitions to transactions. `cluster`: metadata.
+//! - `joining`: adds partitions to transactions. `cluster`: metadata. `listing`: its delay topics.
 //! - `groups`: both consumer group protocols. `shares`: share groups.
 //! - `admin`: the admin APIs. `login`: SASL.
 //! - `listeners`: opens them. `reachability`: checks advertised addresses.
@@ -27,6 +27,7 @@ mod fetch;
 mod groups;
 mod joining;
 mod listeners;
+mod listing;
 mod login;
 mod offsets;
 mod produce;
@@ -138,6 +139,7 @@ struct Client {
     name: OnceLock<String>,
     /// The connection's entry in the client statistics, set by the first request.
     counted: OnceLock<CountedConnection>,
+    library: OnceLock<listing::Library>,
     fetches: tokio::sync::Mutex<fetch::Fetches>,
     share_sessions: shares::sessions::Sessions,
     login: tokio::sync::Mutex<login::SaslState>,

@@ -252,7 +252,7 @@ pub(crate) async fn run(mut args: ConsumeArgs) -> Result<(), Failure> {
         _ => {}
     }
     let client = args.client.connect_in(&args.rack).await?;
-    let topics = args.topics.resolve(&client.admin()).await?;
+    let topics = args.topics.resolve_for_reading(&client.admin()).await?;
     let _transactions = Vec::from_iter(
         topics
             .iter()

@@ -7,6 +7,7 @@ use timberline_runtime::sync::Mutex;
 use timberline_state::groups::parts::TopicId;
 use timberline_state::groups::topics::{Rack, TopicView, Topics};
 use timberline_state::metadata::table::Table;
+use timberline_state::topic::delivery::target_of;
 use timberline_state::topic::name::is_internal;
 
 /// The newest view of the topic metadata, shared by all coordinators of a broker.
@@ -53,6 +54,7 @@ fn build(revision: u64, table: &Table) -> Topics {
             id: TopicId(topic.id.as_u128()),
             name: Arc::from(topic.name.as_str()),
             internal: is_internal(&topic.name),
+            is_delay_topic: target_of(&topic.config).is_some(),
             racks: racks.collect(),
         };
         topics.insert(view);

@@ -1,6 +1,6 @@
 //! Local lookups of brokers, topics and leader epochs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -84,6 +84,11 @@ impl Session {
     /// Looks up a topic's ID by name.
     pub fn topic_id(&self, name: &str) -> Option<Uuid> {
         Some(self.node.directory.by_name(name)?.id)
+    }
+
+    /// The IDs of all delay topics.
+    pub fn delay_topics(&self) -> BTreeSet<Uuid> {
+        self.node.directory.delay_topics()
     }
 
     /// Looks up a topic's name by ID.

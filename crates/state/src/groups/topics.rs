@@ -15,6 +15,8 @@ pub struct TopicView {
     pub name: Arc<str>,
     /// Internal topics cannot be subscribed to.
     pub internal: bool,
+    /// A delay topic can be subscribed to only by its name.
+    pub is_delay_topic: bool,
     /// The racks of each partition's replicas, starting with the preferred leader's rack. Brokers
     /// without a rack are omitted.
     pub racks: Vec<Box<[Rack]>>,
@@ -70,7 +72,9 @@ impl Topics {
             && self.by_id.len() == other.by_id.len()
             && self.by_id.iter().all(|(id, topic)| {
                 let other = other.by_id.get(id);
-                other.is_some_and(|other| topic.racks == other.racks)
+                other.is_some_and(|other| {
+                    topic.racks == other.racks && topic.is_delay_topic == other.is_delay_topic
+                })
             })
     }
 

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use timberline_client::{NewTopic, ProducerOptions, ProducerRecord, Reason, TransactionOptions};
+use timberline_client::{
+    ConfigChange, NewTopic, ProducerOptions, ProducerRecord, Reason, TransactionOptions,
+};
+use timberline_kafka::messages::{api_versions, metadata};
 use timberline_runtime::wall_time;
 use timberline_test_cluster::*;
 
@@ -80,4 +83,107 @@ async fn a_stored_request_is_acknowledged_again_without_its_target() {
         write(1).await.unwrap_err().reason,
         Some(Reason::InvalidArgument)
     );
+}
+
+#[apply(scenario!)]
+async fn reminders_keep_their_order_after_their_segments_are_deleted() {
+    let mut cluster = Cluster::start_for_failover(3).await;
+    cluster.topic("t", 1, 3).await;
+    let (client, due) = (
+        connect(&cluster).await,
+        wall_time() + Duration::from_secs(90),
+    );
+    let (admin, producer) = (
+        client.admin(),
+        client.producer(ProducerOptions::default()).await.unwrap(),
+    );
+    let send = async |value: String, time| {
+        let delivery = producer
+            .send_at(ProducerRecord::value("t", value), time)
+            .await;
+        delivery.unwrap().await.unwrap().offset
+    };
+    let set = async |key, value: u32| {
+        let changes = [ConfigChange::set(key, value.to_string())];
+        admin
+            .alter_config("t-delayed", &changes, false)
+            .await
+            .unwrap();
+    };
+    admin.enable_delays("t", None).await.unwrap();
+    set("segment.bytes", 1 << 20).await;
+    // The first reminder is copied twice. Each copy follows a later reminder with the same time.
+    for round in 0..2 {
+        set("retention.ms", 600_000).await;
+        let offset = send(format!("{round}a"), due).await;
+        for _ in 0..4 {
+            send("x".repeat(600_000), wall_time()).await;
+        }
+        send(format!("{round}b"), due).await;
+        set("retention.ms", 1_000).await;
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        until("the first segment is deleted", async || {
+            let mut described = admin.describe_topic("t-delayed").await.ok()?;
+            described
+                .partitions
+                .pop()
+                .filter(|state| state.log_start_offset > offset)
+        })
+        .await;
+        let leader = cluster.leader("t-delayed", 0).await.leader_id.unwrap();
+        cluster.at_mut(leader).crash(true).await;
+        cluster.start_all().await;
+    }
+    assert_eq!(cluster.read("t", 0).await.len(), 8);
+    tokio::time::sleep(due.duration_since(wall_time()).unwrap() + Duration::from_secs(3)).await;
+    let delivered = cluster.read("t", 0).await.into_iter().skip(8);
+    assert_eq!(
+        Vec::from_iter(delivered.map(|(_, value)| value)),
+        ["0a", "0b", "1a", "1b"]
+    );
+}
+
+#[apply(scenario!)]
+async fn a_delay_topic_is_listed_as_internal_or_not_at_all() {
+    let cluster = Cluster::start(1).await;
+    cluster.topic("t", 1, 1).await;
+    connect(&cluster)
+        .await
+        .admin()
+        .enable_delays("t", None)
+        .await
+        .unwrap();
+    for (software, versions, is_listed) in [
+        ("apache-kafka-java", [4, 12], true),
+        ("librdkafka", [3, 12], false),
+        ("kafkajs", [2, 6], false),
+        ("kafka-go", [0, 8], true),
+        ("ruby-kafka", [0, 1], false),
+    ] {
+        let mut client = kafka::Client::connect(cluster.at(1).broker().kafka_addr().unwrap()).await;
+        let hello = api_versions::Request {
+            client_software_name: software.to_owned(),
+            client_software_version: "1".to_owned(),
+        };
+        client.call(&hello, versions[0]).await;
+        let all = client
+            .call(
+                &metadata::Request {
+                    topics: None,
+                    ..Default::default()
+                },
+                versions[1],
+            )
+            .await;
+        let listed = all
+            .topics
+            .iter()
+            .find(|topic| topic.name.as_deref() == Some("t-delayed"));
+        assert_eq!(
+            listed.map(|topic| topic.is_internal),
+            is_listed.then_some(true),
+            "{software}"
+        );
+        assert_eq!(client.topic("t-delayed").await.partitions.len(), 1);
+    }
 }
