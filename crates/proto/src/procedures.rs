@@ -2,6 +2,7 @@
 //!
 //! A broker runs them in the caller's session. The client runs them itself if its broker is too old.
 
+mod backoff;
 mod preview;
 mod queue;
 
@@ -16,6 +17,10 @@ use crate::v1;
 
 /// The setting that names a queue's dead-letter topic.
 pub const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
+/// The setting for a queue's number of attempts.
+pub const ATTEMPTS: &str = "share.delivery.count.limit";
+/// The setting for the delays between a queue's attempts.
+pub const BACKOFF: &str = "share.retry.backoff.ms";
 /// How long the search for one warning may take. An unavailable broker must not hold up a change.
 const WARNING_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -55,6 +60,11 @@ pub trait Calls: Sync {
     /// False if `DescribeQueueConfig` is known to be denied. An attempt would be recorded as a denial.
     fn may_describe_settings(&self, _queue: &str) -> bool {
         true
+    }
+
+    /// A topic's `retention.ms`, or the default if it is missing. `None` if it is unlimited or unknown.
+    fn retention_ms(&self, _topic: &str) -> Option<u64> {
+        None
     }
 
     /// The queues that have this dead-letter topic, with `None` for each that the caller may not see.

@@ -153,6 +153,8 @@ impl QueueRecord {
     }
 
     /// Like [`release`](Self::release), with a delay of up to seven days instead of the back-off.
+    /// Fails with `INVALID_ARGUMENT` if retention may delete the record first. It is then retried when
+    /// its lock expires.
     pub fn retry_in(mut self, delay: Duration) -> impl Future<Output = Result<()>> + use<> {
         let mut verdict = self.verdict(AcknowledgeType::Release);
         verdict.delay_ms = Some(i64::try_from(delay.as_millis()).unwrap_or(i64::MAX));

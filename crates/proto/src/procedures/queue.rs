@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{
-    Calls, DEAD_LETTER_TOPIC, dead_letter_topic, describe_delays, if_available, list_queues, named,
-    queue_settings, unless, warning,
+    Calls, DEAD_LETTER_TOPIC, backoff, dead_letter_topic, describe_delays, if_available,
+    list_queues, named, queue_settings, unless, warning,
 };
 use crate::causes::Cause;
 use crate::error::{ApiError, Reason};
@@ -64,6 +64,8 @@ pub async fn create_queue(
             format!("`{queue}` is a consumer group, not a queue"),
         ));
     }
+    let all_topics = topics.iter().chain(read.iter().copied());
+    let backoff_warning = backoff::check(calls, all_topics, (&before, &options.changes))?;
 
     // The queue comes last, so that no job can fail before it has its dead-letter topic.
     let mut created_topics = Vec::from_iter(apply(calls, &options).await?);
@@ -86,6 +88,10 @@ pub async fn create_queue(
 
     let settings = queue_settings(calls, queue).await?;
     let mut warnings = warnings(calls, queue, known.as_ref(), (&before, &settings)).await;
+    warnings.extend(backoff_warning);
+    for topic in &created_topics {
+        warnings.extend(inherited_jobs(calls, topic).await);
+    }
     if let (None, Some(topic)) = (&known, dead_letter_topic(&settings))
         && if_available(has_dead_letters(calls, queue, topic)).await
     {
@@ -114,6 +120,9 @@ pub async fn configure_queue(
         describe(calls, queue, false).await,
         queue_settings(calls, queue).await?,
     );
+    let topics = known.iter().flatten().flat_map(|queue| &queue.partitions);
+    let topics = BTreeSet::from_iter(topics.map(|partition| &partition.topic));
+    let backoff_warning = backoff::check(calls, topics, (&before, &request.changes))?;
     let mut setup = v1::QueueSetup {
         was_missing: matches!(known, Ok(None)),
         created_topics: Vec::from_iter(apply(calls, &request).await?),
@@ -131,6 +140,7 @@ pub async fn configure_queue(
         )
         .await;
     }
+    setup.warnings.extend(backoff_warning);
     Ok(setup)
 }
 
@@ -375,6 +385,24 @@ async fn warnings(
         ));
     }
     warnings
+}
+
+/// Warns if a new topic gets the scheduled records of an earlier one with its name.
+async fn inherited_jobs(calls: &dyn Calls, topic: &str) -> Option<v1::Warning> {
+    let delays = if_available(describe_delays(calls, topic)).await;
+    let waiting: i64 = delays
+        .partitions
+        .iter()
+        .filter_map(|partition| partition.waiting)
+        .sum();
+    let source = delays.delay_topic.filter(|_| waiting > 0)?.name;
+    let message = format!(
+        "{source} has {waiting} scheduled record(s) of an earlier topic {topic}, which the new one receives"
+    );
+    Some(warning(
+        message,
+        &format!("cancel them with `timberline topic trim {source} --all`"),
+    ))
 }
 
 /// Describes a queue's `dead_letter_loop`, unless it is empty.

@@ -81,11 +81,15 @@ impl SegmentAge {
         end: u64,
     ) -> bool {
         let appended_from = self.appended_from(ages.now_ms, appended_ms, end);
-        let newest_ms = match self.known.load(Ordering::Acquire) {
+        is_expired(ages, retention_ms, self.timestamp_bound(), appended_from)
+    }
+
+    /// An upper bound on the segment's timestamps.
+    pub(crate) fn timestamp_bound(&self) -> i64 {
+        match self.known.load(Ordering::Acquire) {
             true => self.newest_ms.load(Ordering::Acquire),
             false => i64::MAX,
-        };
-        is_expired(ages, retention_ms, newest_ms, appended_from)
+        }
     }
 
     /// If the last append time is in the future, records when that was first observed.

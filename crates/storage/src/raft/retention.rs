@@ -85,6 +85,38 @@ impl RaftLog {
         self.expired_below(ages, (bytes, ms), 0, None)
     }
 
+    /// The offset below which retention may delete the local segments within `period_ms`, or once
+    /// the log has grown by a tenth of its size limit. Performs no I/O.
+    pub fn expiring_below(&self, ages: &Ages, period_ms: u64) -> i64 {
+        let config = self.config();
+        let by_size = config
+            .retention_bytes
+            .and_then(|max| self.local_retention_target(ages, Some(max - max / 10), None));
+        let later = Ages {
+            now_ms: ages.now_ms.saturating_add_unsigned(period_ms),
+            ..*ages
+        };
+        let (state, files) = (self.state.lock(), self.segments.read());
+        let ends = files
+            .iter()
+            .skip(1)
+            .map(|next| &next.first)
+            .chain([&state.tail]);
+        let expiring = files.iter().zip(ends).take_while(|(segment, last)| {
+            let appended_ms = last.time_ms.min(ages.now_ms);
+            config.retention_ms.is_some_and(|max| {
+                crate::is_expired(&later, max, segment.age.timestamp_bound(), appended_ms)
+            }) && config
+                .retention_min_ms
+                .is_none_or(|min| later.is_over(appended_ms, min))
+        });
+        expiring
+            .last()
+            .map(|(_, last)| last.next_offset)
+            .max(by_size)
+            .unwrap_or(0)
+    }
+
     fn expired_below(
         &self,
         ages: &Ages,

@@ -10,6 +10,7 @@
 
 mod cache;
 mod copies;
+mod expiry;
 mod fill;
 mod forwarder;
 mod handover;

@@ -9,6 +9,7 @@ use timberline_state::metadata::table::id_bytes;
 use tokio::time::{Instant, sleep};
 
 use super::BACKOFF;
+use super::expiry::watch_retention;
 use super::fill::fill;
 use super::forwarder::forward;
 use super::load::{load, settings_of};
@@ -40,6 +41,7 @@ pub(super) async fn serve(
         reason = Box::pin(load_and_write(&share, &coordinators)) => reason,
         never = fill(&share, Source::Local) => match never {},
         never = fill(&share, Source::Store) => match never {},
+        never = watch_retention(&share) => match never {},
         never = Box::pin(forward(&share, &access)) => match never {},
         () = share.host.controller.lifecycle.reached(Phase::Stopped) => api_errors::draining(),
     }

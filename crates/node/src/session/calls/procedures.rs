@@ -5,6 +5,7 @@ use timberline_proto::error::ApiError;
 use timberline_proto::procedures::{self, Calls};
 use timberline_proto::v1;
 use timberline_state::metadata::plan;
+use timberline_state::topic::config::TopicConfig;
 
 use super::queues::named;
 use crate::session::{Call, Operation, Resource, Session};
@@ -25,6 +26,17 @@ impl Calls for Session {
 
     fn may_describe_settings(&self, queue: &str) -> bool {
         self.may(Operation::DescribeConfigs, Resource::Group(queue))
+    }
+
+    fn retention_ms(&self, topic: &str) -> Option<u64> {
+        let retention_ms = match self.node.directory.by_name(topic) {
+            Some(topic) => topic.config.load().retention_ms,
+            None => {
+                TopicConfig::resolve(&Default::default(), &self.node.metadata.bounds.defaults)
+                    .retention_ms
+            }
+        };
+        retention_ms.filter(|_| self.may(Operation::Describe, Resource::Topic(topic)))
     }
 
     fn dead_letter_sources<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Vec<Option<String>>> {

@@ -259,6 +259,24 @@ impl Delivery {
         }
     }
 
+    /// The oldest record in back-off. Examines all of them.
+    pub fn first_in_backoff(&self) -> Option<i64> {
+        self.waiting.iter().map(|Reverse(due)| due.start).min()
+    }
+
+    /// Makes the records in back-off below an offset available.
+    pub fn end_backoff_below(&mut self, offset: i64) {
+        for Reverse(mut due) in std::mem::take(&mut self.waiting) {
+            if due.start < offset {
+                self.make_available(due.start..due.end.min(offset), due.failures);
+                due.start = offset;
+            }
+            if due.start < due.end {
+                self.waiting.push(Reverse(due));
+            }
+        }
+    }
+
     /// When [`Delivery::advance`] has something to do next, if nothing else happens.
     pub fn deadline_ms(&self) -> u64 {
         let retry = self.waiting.peek().map(|Reverse(due)| due.until_ms);

@@ -287,8 +287,19 @@ async fn acknowledge_locally(
     if !share.is_loaded() {
         share.synchronize().await?;
     }
+    let mut refusals = BTreeMap::new();
+    for (index, receipt, outcome) in items {
+        if let Outcome::Release(Some(delay_ms)) | Outcome::Fail(Some(delay_ms), _) = outcome
+            && let Err(error) = share.check_delay(receipt.offset, *delay_ms).await
+        {
+            refusals.insert(*index, error);
+        }
+    }
     let (outcomes, commit) = share.change(|delivery, now| {
-        let apply = |(_, receipt, outcome): &Item| {
+        let apply = |(index, receipt, outcome): &Item| {
+            if refusals.contains_key(index) {
+                return Ok(false);
+            }
             let one = [(receipt.offset..receipt.offset + 1, outcome.clone())];
             delivery.acknowledge(now, Holder::Token(receipt.token), &one)?;
             // Otherwise a failed record remains unfinished until its retry or its copy.
@@ -301,14 +312,17 @@ async fn acknowledge_locally(
         items.iter().map(apply).collect::<Vec<_>>()
     })?;
     let committed = commit.wait().await;
-    let result = |outcome: Result<bool, NotHeld>| {
+    let result = |(outcome, (index, ..)): (Result<bool, NotHeld>, &Item)| {
         let depends_on_commit = matches!(outcome, Ok(_) | Err(NotHeld::Finished(_)));
         let error = committed.clone().err().filter(|_| depends_on_commit);
-        let error = error.or_else(|| outcome.err().map(not_held));
+        let error = refusals
+            .remove(index)
+            .or(error)
+            .or_else(|| outcome.err().map(not_held));
         AcknowledgeResult {
             is_dropped: outcome.ok().filter(|_| error.is_none()),
             error: error.map(|error| error.to_item()),
         }
     };
-    Ok(outcomes.into_iter().map(result).collect())
+    Ok(outcomes.into_iter().zip(items).map(result).collect())
 }

@@ -4,6 +4,7 @@
 mod faults;
 mod gaps;
 mod identity;
+mod postponed;
 mod reads;
 
 use std::ops::Range;
