@@ -11,12 +11,14 @@ mod json;
 pub mod limits;
 mod protobuf;
 mod references;
+mod rules;
 mod schema;
 mod source;
 
-pub use avro::AvroEncoding;
+pub use avro::{AvroEncoding, java_identity};
 pub use envelope::{Envelope, Part, SchemaId};
 pub use error::{Error, Result, excerpt};
 pub use references::{Reference, References};
+pub use rules::check_write_rules;
 pub use schema::Schema;
 pub use source::{Dependency, Format};

@@ -97,6 +97,24 @@ impl Schema {
         }
     }
 
+    /// For a Protobuf schema that was sent as a descriptor with custom options, the descriptor that
+    /// Confluent's registry would store.
+    pub fn without_custom_options(&self) -> Option<String> {
+        match &self.parsed {
+            Parsed::Protobuf(protobuf) => protobuf.without_custom_options(),
+            _ => None,
+        }
+    }
+
+    /// # Errors
+    /// A pattern or keyword that cannot be evaluated, so that the payloads that need it are rejected.
+    pub fn check_supported(&self) -> Result<()> {
+        match &self.parsed {
+            Parsed::Json(json) => json.check_supported(),
+            _ => Ok(()),
+        }
+    }
+
     /// Gives the entry type of each Protobuf `map<>` a message index, as serializers do by default.
     /// After parsing, only the messages that the text declares have one.
     pub fn count_maps(&mut self) {
@@ -231,7 +249,7 @@ impl Schema {
         match &self.parsed {
             Parsed::Protobuf(protobuf) => protobuf.encode(message, parse_json(json)?, &mut out)?,
             _ if message.is_some() => fail!("only a Protobuf schema has messages"),
-            Parsed::Avro(avro) => avro.write(&parse_json(json)?, encoding, &mut out)?,
+            Parsed::Avro(avro) => avro.write(json, encoding, &mut out)?,
             Parsed::Json(schema) => schema.validate(json).map(|()| out.extend(json))?,
         }
         Ok(out)

@@ -1,5 +1,8 @@
 //! The text of schemas.
 
+use std::cell::OnceCell;
+use std::collections::HashMap;
+
 use serde_json::Value;
 
 use crate::error::{Error, Result, fail};
@@ -80,7 +83,7 @@ fn tokens(mut rest: &str) -> impl Iterator<Item = &str> {
         };
         let len = match rest.as_bytes() {
             [b'"', ..] => rest.bytes().position(ends_string).map(|at| at + 1),
-            [b'/', b'/', ..] => rest.find('\n'),
+            [b'/', b'/', ..] => rest.find(['\n', '\r']),
             [b'/', b'*', ..] => rest[2..].find("*/").map(|at| at + 4),
             [b'0'..=b'9', ..] => {
                 rest.find(|char| !matches!(char, '0'..='9' | '.' | 'e' | 'E' | '+' | '-'))
@@ -106,26 +109,73 @@ pub(crate) fn without_comments(text: &str) -> String {
         .collect()
 }
 
+/// The unsigned numbers in JSON that are parsed as doubles, with their texts.
+fn doubles(text: &str) -> impl Iterator<Item = (f64, &str)> {
+    tokens(text)
+        .filter(|token| token.starts_with(|first: char| first.is_ascii_digit()))
+        .filter(|number| number.parse::<i64>().is_err())
+        .filter_map(|number| Some((number.parse().ok()?, number)))
+}
+
+fn significant_digits(number: &str) -> String {
+    let mantissa = number.split(['e', 'E']).next().unwrap_or_default();
+    mantissa.replace('.', "").trim_matches('0').to_owned()
+}
+
+fn is_exact((parsed, text): (f64, &str)) -> bool {
+    significant_digits(&format!("{parsed:e}")) == significant_digits(text)
+}
+
 /// Whether parsing and printing the JSON would change the digits of a number.
 pub(crate) fn has_inexact_number(text: &str) -> bool {
-    let digits = |number: &str| {
-        number
-            .split(['e', 'E'])
-            .next()
-            .unwrap_or_default()
-            .replace('.', "")
-            .trim_matches('0')
-            .to_owned()
-    };
-    let numbers =
-        tokens(text).filter(|token| token.starts_with(|first: char| first.is_ascii_digit()));
-    numbers
-        .filter(|number| number.parse::<i64>().is_err())
-        .any(|number| {
-            number
-                .parse::<f64>()
-                .is_ok_and(|parsed| digits(&format!("{parsed:e}")) != digits(number))
+    !doubles(text).all(is_exact)
+}
+
+/// Recovers the digits of the numbers that parsing some JSON has rounded to doubles.
+#[derive(Default)]
+pub(crate) struct Literals<'a> {
+    json: &'a [u8],
+    /// By the double's bits. `None` if different numbers were rounded to it.
+    texts: OnceCell<HashMap<u64, Option<Literal<'a>>>>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Literal<'a> {
+    Exact,
+    Rounded(&'a str),
+}
+
+impl<'a> Literals<'a> {
+    pub(crate) fn of(json: &'a [u8]) -> Literals<'a> {
+        Literals {
+            json,
+            texts: OnceCell::new(),
+        }
+    }
+
+    /// The exact value that was parsed as `number`. Only a rounded one can have an exponent.
+    pub(crate) fn text_of(&self, number: f64) -> Option<String> {
+        let texts = self.texts.get_or_init(|| {
+            let mut texts = HashMap::new();
+            for (parsed, text) in doubles(str::from_utf8(self.json).unwrap_or_default()) {
+                let literal = if is_exact((parsed, text)) {
+                    Literal::Exact
+                } else {
+                    Literal::Rounded(text)
+                };
+                texts
+                    .entry(parsed.to_bits())
+                    .or_insert(Some(literal))
+                    .take_if(|known| *known != literal);
+            }
+            texts
+        });
+        Some(match (*texts.get(&number.abs().to_bits())?)? {
+            Literal::Exact => number.to_string(),
+            Literal::Rounded(text) if number.is_sign_negative() => format!("-{text}"),
+            Literal::Rounded(text) => text.to_owned(),
         })
+    }
 }
 
 /// The text to store for `json`, which was parsed from `source`.

@@ -1,15 +1,11 @@
 //! The logical types that are shown as text: dates, timestamps and decimals.
 
-use std::time::{Duration, UNIX_EPOCH};
-
-use chrono::DateTime;
+use chrono::{DateTime, Datelike};
 use num_bigint::BigInt;
 use serde_json::{Map, Value};
 
-const SECOND_NS: u128 = 1_000_000_000;
-const DAY_NS: u128 = 86_400 * SECOND_NS;
-/// The start of the year 10000.
-const END_NS: u128 = 253_402_300_800 * SECOND_NS;
+const SECOND_NS: i128 = 1_000_000_000;
+const DAY_NS: i128 = 86_400 * SECOND_NS;
 /// Bounds the time of a conversion.
 const PRECISION_MAX: u64 = 1000;
 
@@ -55,39 +51,43 @@ impl Logical {
         Logical::Time { unit_ns }
     }
 
-    /// RFC 3339 for the years 1970 to 9999.
+    /// RFC 3339 for the years 0 to 9999.
     pub(super) fn show_time(self, count: i64) -> Option<String> {
         let Logical::Time { unit_ns } = self else {
             return None;
         };
-        let ns =
-            Some(u128::try_from(count).ok()? * u128::from(unit_ns)).filter(|ns| *ns < END_NS)?;
-        let time = UNIX_EPOCH + Duration::new((ns / SECOND_NS) as u64, (ns % SECOND_NS) as u32);
-        let text = humantime::format_rfc3339_nanos(time).to_string();
-        Some(match u128::from(unit_ns) {
-            DAY_NS => text.split_once('T')?.0.to_owned(),
-            _ => format!("{}Z", &text[..text.len() - 1 - unit_ns.ilog10() as usize]),
-        })
+        let ns = i128::from(count) * i128::from(unit_ns);
+        let time = DateTime::from_timestamp(ns.div_euclid(SECOND_NS).try_into().ok()?, 0)
+            .filter(|time| (0..=9999).contains(&time.year()))?;
+        if i128::from(unit_ns) == DAY_NS {
+            return Some(time.date_naive().to_string());
+        }
+        let (fraction, digits) = (
+            ns.rem_euclid(SECOND_NS) / i128::from(unit_ns),
+            9 - unit_ns.ilog10() as usize,
+        );
+        Some(format!(
+            "{}T{}.{fraction:0digits$}Z",
+            time.date_naive(),
+            time.time()
+        ))
     }
 
     pub(super) fn parse_time(self, text: &str) -> Option<i64> {
         let Logical::Time { unit_ns } = self else {
             return None;
         };
-        let unit_ns = u128::from(unit_ns);
+        let unit_ns = i128::from(unit_ns);
         let time = match unit_ns {
             DAY_NS => DateTime::parse_from_rfc3339(&format!("{text}T00:00:00Z")),
             _ => DateTime::parse_from_rfc3339(text),
         };
-        // A local timestamp has no zone, so an offset would be ambiguous.
-        let time = time
-            .ok()
-            .filter(|time| time.offset().local_minus_utc() == 0)?;
-        let ns = u128::try_from(time.timestamp()).ok()? * SECOND_NS
-            + u128::from(time.timestamp_subsec_nanos());
+        let time = time.ok()?;
+        let ns =
+            i128::from(time.timestamp()) * SECOND_NS + i128::from(time.timestamp_subsec_nanos());
         i64::try_from(ns / unit_ns)
             .ok()
-            .filter(|_| ns.is_multiple_of(unit_ns))
+            .filter(|_| ns % unit_ns == 0)
     }
 }
 

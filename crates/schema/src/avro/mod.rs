@@ -1,6 +1,7 @@
 //! Apache Avro. Named types are stored once and referred to by index, because they can be recursive.
 
 mod compatibility;
+mod java;
 mod logical;
 mod parse;
 mod read;
@@ -8,6 +9,7 @@ mod write;
 
 use serde_json::Value;
 
+pub use self::java::java_identity;
 use self::logical::Logical;
 
 /// How JSON represents Avro's decimals and unions.

@@ -58,7 +58,7 @@ impl Avro {
     }
 }
 
-fn primitive(name: &str, attributes: &Object) -> Option<Type> {
+pub(super) fn primitive(name: &str, attributes: &Object) -> Option<Type> {
     let logical = Logical::of(name, attributes);
     Some(match name {
         "null" => Type::Null,
@@ -85,7 +85,7 @@ fn check_name(name: &str) -> Result<()> {
     Ok(())
 }
 
-fn full_name(name: &str, namespace: &str) -> String {
+pub(super) fn full_name(name: &str, namespace: &str) -> String {
     match name.contains('.') || namespace.is_empty() {
         true => name.trim_start_matches('.').to_owned(),
         false => format!("{namespace}.{name}"),

@@ -7,11 +7,13 @@ use super::{Avro, AvroEncoding, Field, Kind, Logical, Named, Type, is_optional};
 use crate::envelope::write_zigzag;
 use crate::error::{Error, Result, excerpt, fail};
 use crate::limits::{Budget, NESTING_MAX, check_output, descend};
+use crate::source::{Literals, parse_json};
 
 struct Writer<'a> {
     named: &'a [Named],
     out: &'a mut Vec<u8>,
     budget: Budget,
+    literals: Literals<'a>,
     /// A default has only Avro's own forms: a decimal's bytes, a time's number, a union's bare value.
     is_in_default: bool,
     encoding: AvroEncoding,
@@ -25,6 +27,7 @@ impl Avro {
             named: &self.named,
             out,
             budget: Budget::full(),
+            literals: Literals::default(),
             is_in_default: false,
             encoding: AvroEncoding::Text,
             needs_encoding: false,
@@ -33,11 +36,13 @@ impl Avro {
 
     pub(crate) fn write(
         &self,
-        json: &Value,
+        source: &[u8],
         encoding: AvroEncoding,
         out: &mut Vec<u8>,
     ) -> Result<()> {
+        let json = &parse_json(source)?;
         let mut writer = Writer {
+            literals: Literals::of(source),
             encoding,
             ..self.writer(out)
         };
@@ -107,7 +112,7 @@ impl Writer<'_> {
                     && !self.is_in_default
                     && let Some(example) = logical.show_time(0)
                 {
-                    fail!("expected a number, or a time since 1970 in the form {example}");
+                    fail!("expected a number, or a time in the form {example}");
                 }
                 let fits =
                     |number: &i64| matches!(of, Type::Long(_)) || i32::try_from(*number).is_ok();
@@ -196,8 +201,10 @@ impl Writer<'_> {
             )));
         }
         let text = match json {
-            // The parser may have rounded any other number.
             Value::Number(number) if !number.is_f64() => Some(number.to_string()),
+            Value::Number(number) => number
+                .as_f64()
+                .and_then(|number| self.literals.text_of(number)),
             _ => json.as_str().map(str::to_owned),
         };
         let bytes = text
@@ -216,7 +223,7 @@ impl Writer<'_> {
         }
         let Some(bytes) = bytes else {
             fail!(
-                "expected a decimal string of at most {precision} digits, {scale} of them after the point"
+                "expected a decimal of at most {precision} digits, {scale} of them after the point"
             );
         };
         let sign = if bytes[0] >= 0x80 { 0xff } else { 0 };
@@ -338,6 +345,7 @@ impl Writer<'_> {
         // A number gets the type that keeps most of its digits, and a default the first that fits.
         bare.sort_by_key(|index| match branches[*index] {
             _ if self.is_in_default => 0,
+            Type::Bytes(_) | Type::Named(_) if json.is_f64() => 3,
             Type::Float => 2,
             Type::Double => 1,
             _ => 0,

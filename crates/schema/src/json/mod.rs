@@ -2,6 +2,7 @@
 
 mod compatibility;
 mod compile;
+mod lookaround;
 mod patterns;
 mod resolve;
 mod validate;

@@ -1,10 +1,11 @@
-//! A schema's regular expressions, compiled at their first use for an engine with linear run time.
+//! A schema's regular expressions, compiled at their first use.
 
 use std::sync::OnceLock;
 
 use regex::{Regex, RegexBuilder};
 use regex_syntax::hir::{Hir, HirKind, Look};
 
+use super::lookaround::{GROUPS, Lookaround};
 use crate::error::{Result, excerpt, fail};
 use crate::limits::Budget;
 
@@ -13,6 +14,8 @@ const SIZES: [usize; 5] = [64 << 10, 256 << 10, 1 << 20, 4 << 20, 16 << 20];
 const TOTAL_BYTES_MAX: usize = 64 << 20;
 /// What one Unicode or case-insensitive class counts as, because it takes long to build.
 const CLASS_BYTES: usize = 256 << 10;
+/// The size of a parsed pattern, for each byte of its source.
+const TREE_BYTES: usize = 256;
 const SOURCE_BYTES_MAX: usize = 8 << 10;
 /// The pairs of a byte and a position in the pattern that make one step.
 const PAIRS_PER_STEP: usize = 64;
@@ -20,8 +23,13 @@ const PAIRS_PER_STEP: usize = 64;
 #[derive(Default)]
 pub(super) struct Patterns {
     pub(super) sources: Vec<String>,
-    /// Each expression, and its number of positions.
-    compiled: OnceLock<Vec<Option<(Regex, usize)>>>,
+    compiled: OnceLock<Vec<Option<Compiled>>>,
+}
+
+enum Compiled {
+    /// For the engine with linear run time, with the number of positions.
+    Linear(Regex, usize),
+    Lookaround(Lookaround),
 }
 
 impl Patterns {
@@ -37,6 +45,20 @@ impl Patterns {
     }
 
     pub(super) fn is_match(&self, index: usize, text: &str, budget: &mut Budget) -> Result<bool> {
+        match self.get(index)? {
+            Compiled::Linear(regex, positions) => {
+                budget.spend(1 + text.len().saturating_mul(*positions) / PAIRS_PER_STEP)?;
+                Ok(regex.is_match(text))
+            }
+            Compiled::Lookaround(pattern) => pattern.is_match(text, budget),
+        }
+    }
+
+    pub(super) fn check(&self) -> Result<()> {
+        (0..self.sources.len()).try_for_each(|index| self.get(index).map(drop))
+    }
+
+    fn get(&self, index: usize) -> Result<&Compiled> {
         let compiled = self.compiled.get_or_init(|| {
             let mut room = TOTAL_BYTES_MAX;
             self.sources
@@ -44,18 +66,17 @@ impl Patterns {
                 .map(|source| compile(source, &mut room))
                 .collect()
         });
-        let Some((regex, positions)) = &compiled[index] else {
+        let Some(pattern) = &compiled[index] else {
             fail!(
-                "the pattern `{}` is invalid, exceeds a limit, or has lookaround or backreferences",
+                "the pattern `{}` is invalid, exceeds a limit, or has backreferences",
                 excerpt(&self.sources[index])
             );
         };
-        budget.spend(1 + text.len().saturating_mul(*positions) / PAIRS_PER_STEP)?;
-        Ok(regex.is_match(text))
+        Ok(pattern)
     }
 }
 
-fn compile(source: &str, room: &mut usize) -> Option<(Regex, usize)> {
+fn compile(source: &str, room: &mut usize) -> Option<Compiled> {
     let source = translate(Some(source).filter(|source| source.len() <= SOURCE_BYTES_MAX)?);
     let has_flags = source
         .split("(?")
@@ -67,12 +88,24 @@ fn compile(source: &str, room: &mut usize) -> Option<(Regex, usize)> {
         source.to_ascii_lowercase().matches("\\p").count()
     };
     *room = room.checked_sub(classes * CLASS_BYTES)?;
+    if GROUPS
+        .iter()
+        .any(|(_, name)| source.contains(&format!("(?<{name}")))
+    {
+        *room = room.checked_sub(SIZES[0].max(source.len() * TREE_BYTES))?;
+        return Lookaround::parse(&source).map(Compiled::Lookaround);
+    }
     let (mut builder, before) = (RegexBuilder::new(&source), *room);
     for size in SIZES {
         *room = before.checked_sub(size)?;
         match builder.dfa_size_limit(SIZES[0]).size_limit(size).build() {
             Err(regex::Error::CompiledTooBig(_)) => {}
-            built => return Some((built.ok()?, positions(&regex_syntax::parse(&source).ok()?))),
+            built => {
+                return Some(Compiled::Linear(
+                    built.ok()?,
+                    positions(&regex_syntax::parse(&source).ok()?),
+                ));
+            }
         }
     }
     None
@@ -125,6 +158,16 @@ fn translate(source: &str) -> String {
                 Some(literal @ ('<' | '>')) => out.push(literal),
                 other => out.extend(std::iter::once(char).chain(other)),
             },
+            '(' if !is_in_class => {
+                out.push(char);
+                if let Some((opening, name)) = GROUPS
+                    .iter()
+                    .find(|(opening, _)| chars.as_str().starts_with(opening))
+                {
+                    chars.nth(opening.len() - 1);
+                    out += &format!("?<{name}{}>", out.len());
+                }
+            }
             '[' | '&' | '~' if is_in_class => out.extend(['\\', char]),
             '[' if chars.as_str().starts_with("^]") => {
                 chars.nth(1);

@@ -67,6 +67,11 @@ impl JsonSchema {
         }
     }
 
+    pub(crate) fn check_supported(&self) -> Result<()> {
+        (0..self.nodes.len()).try_for_each(|id| self.supported(id).map(drop))?;
+        self.patterns.check()
+    }
+
     /// The node, unless it cannot be evaluated.
     pub(super) fn supported(&self, id: NodeId) -> Result<&Node> {
         let node = &self.nodes[id];

@@ -12,7 +12,7 @@ mod print;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use prost::Message;
-use prost_reflect::FileDescriptor;
+use prost_reflect::{DynamicMessage, FileDescriptor, ReflectMessage};
 use prost_types::FileDescriptorProto;
 
 use self::indexes::{PLACEHOLDER_SUFFIX, Uncounted};
@@ -73,6 +73,12 @@ impl Protobuf {
 
     pub(crate) fn serialized(&self) -> String {
         STANDARD.encode(self.file.encode_to_vec())
+    }
+
+    pub(crate) fn without_custom_options(&self) -> Option<String> {
+        let bytes = self.is_from_descriptor.then(|| self.file.encode_to_vec())?;
+        let mut file = DynamicMessage::decode(self.written.descriptor(), &bytes[..]).ok()?;
+        options::remove_unknown(&mut file).then(|| STANDARD.encode(file.encode_to_vec()))
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {

@@ -1,6 +1,34 @@
-//! Prints options in a fixed order.
+//! Prints options in a fixed order, and removes custom ones.
 
+use prost::Message;
 use prost_reflect::{DynamicMessage, Kind, Value};
+
+/// The number of the options in `confluent/meta.proto`, which carry the tags for encryption.
+const CONFLUENT_META: u32 = 1088;
+
+/// Removes the custom options other than Confluent's from a descriptor that was decoded without their
+/// declarations. Returns whether it had any.
+pub(super) fn remove_unknown(declaration: &mut DynamicMessage) -> bool {
+    let (mut has_removed, mut kept) = (false, Vec::new());
+    for field in declaration.take_unknown_fields() {
+        match field.number() {
+            CONFLUENT_META => field.encode(&mut kept),
+            _ => has_removed = true,
+        }
+    }
+    // These bytes have just been encoded.
+    let _ = declaration.merge(&kept[..]);
+    for (_, value) in declaration.fields_mut() {
+        let children = match value {
+            Value::List(items) => items,
+            child => std::slice::from_mut(child),
+        };
+        for child in children.iter_mut().filter_map(Value::as_message_mut) {
+            has_removed |= remove_unknown(child);
+        }
+    }
+    has_removed
+}
 
 /// Each option as `name = value`.
 pub(super) fn assignments(options: &DynamicMessage) -> Vec<String> {

@@ -91,6 +91,8 @@ fn add(
     let text = printed
         .as_deref()
         .unwrap_or(text.trim_start_matches('\u{feff}'));
+    // The parser ends a comment only at a line feed.
+    let text = &text.replace("\r\n", "\n").replace('\r', "\n");
     let mut file = protox_parse::parse(name, text).map_err(|error| {
         let before = error
             .span()

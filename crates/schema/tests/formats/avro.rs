@@ -32,7 +32,6 @@ fn encoding_never_drops_or_rounds_a_value() {
         ("-0.05", "-0.055", "/price: expected a decimal"),
         ("-0.05", "12345678", "/price"),
         (".678Z", ".6789Z", "/at"),
-        (".678Z", ".678+01:00", "/at"),
         (".678Z", ".678+01:0Z", "/at"),
         (".678Z", "Z+01Z", "/at"),
         ("next", "nxet", "no field `nxet`"),

@@ -28,7 +28,7 @@ fn a_mismatch_names_its_location() {
 #[test]
 fn what_cannot_be_evaluated_never_passes() {
     assert_rejected(
-        &parse(Json, json!({"not": {"pattern": "(?=a)"}})),
+        &parse(Json, json!({"not": {"pattern": r"(a)\1"}})),
         b"\"b\"",
         "cannot be validated",
     );
@@ -134,7 +134,7 @@ fn large_or_unsupported_schemas_can_evolve() {
     let event = |kind: usize| json!({"properties": Map::from_iter((0..30).map(|at| (at.to_string(), json!({"const": if at == 9 { kind } else { 0 }}))))});
     let events = |count| json!({"oneOf": Vec::from_iter((0..count).map(event))});
     assert_eq!(directions(Json, events(200), events(201)), (true, false));
-    let described = |text| json!({"patternProperties": {"(?=a)": {}}, "properties": {"a": {"description": text}}});
+    let described = |text| json!({"patternProperties": {r"(a)\1": {}}, "properties": {"a": {"description": text}}});
     assert_eq!(
         directions(Json, described("a"), described("b")),
         (true, true)

@@ -4,6 +4,7 @@
 mod avro;
 mod fuzz;
 mod json;
+mod ordinary_input;
 mod protobuf;
 
 use timberline_schema::{Envelope, Format, Schema};
