@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use timberline_schema::{Reference, References, Schema, SchemaId, excerpt};
+use serde_json::Value;
+use timberline_schema::{Format, Reference, References, Schema, SchemaId, excerpt, java_identity};
+use xxhash_rust::xxh3::xxh3_128;
 
 use crate::access::{Access, Right};
 use crate::definition::Definition;
@@ -141,6 +143,31 @@ impl State {
         let id = self.readable_id(id, access)?;
         self.require_references(&self.schemas[&id].definition, access)?;
         Ok((id, self.schema(id)?))
+    }
+
+    /// The `ruleSet` of the schema with this ID, or null.
+    pub fn rule_set(&self, id: i32) -> Value {
+        self.schemas
+            .get(&id)
+            .and_then(|stored| stored.definition.rule_set())
+            .unwrap_or_default()
+    }
+
+    /// Equal for valid Avro schemas that Java's library does not distinguish.
+    pub(crate) fn java_identity(&self, definition: &Definition) -> Option<u128> {
+        let definition = Some(definition).filter(|definition| definition.format == Format::Avro)?;
+        let references = self.references(definition, |_| Ok(())).ok()?;
+        Some(xxh3_128(
+            java_identity(&definition.text, &references.dependencies().ok()?)?.as_bytes(),
+        ))
+    }
+
+    /// [`State::java_identity`] of a stored schema.
+    pub(crate) fn java_identity_of(&self, id: i32) -> Option<u128> {
+        let stored = self.identity(id, false).and(self.schemas.get(&id))?;
+        *stored
+            .java_identity
+            .get_or_init(|| self.java_identity(&stored.definition))
     }
 
     /// `None` for a schema that cannot be parsed.

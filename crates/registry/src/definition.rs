@@ -89,7 +89,7 @@ impl Definition {
                 (!self.references.is_empty()).then(|| json!(self.references)),
             ),
             ("metadata", self.metadata()),
-            ("ruleSet", parsed(self.rule_set.as_ref())),
+            ("ruleSet", self.rule_set()),
             ("schema", Some(self.text.as_str().into())),
         ];
         fields
@@ -100,6 +100,10 @@ impl Definition {
 
     pub(crate) fn metadata(&self) -> Option<Value> {
         parsed(self.metadata.as_ref())
+    }
+
+    pub(crate) fn rule_set(&self) -> Option<Value> {
+        parsed(self.rule_set.as_ref())
     }
 
     /// Whether this may be a Protobuf schema with a map or a group, in a registry's layout.

@@ -23,8 +23,9 @@ pub(crate) const IMPORT: &str = "IMPORT";
 pub(crate) const MODES: [&str; 4] = [READ_WRITE, "READONLY", READ_ONLY_OVERRIDE, IMPORT];
 
 /// Confluent's settings that would change results if they were applied.
-const UNSUPPORTED: [&str; 7] = [
+const UNSUPPORTED: [&str; 8] = [
     "alias",
+    "compatibilityPolicy",
     "compatibilityGroup",
     "validateFields",
     "defaultMetadata",
@@ -33,11 +34,32 @@ const UNSUPPORTED: [&str; 7] = [
     "overrideRuleSet",
 ];
 
+/// Whether a setting asks for more than the registry does anyway.
+fn has_effect(name: &str, value: &Value) -> bool {
+    let is_default = match name {
+        "compatibilityPolicy" => one_of(&["STRICT"], value).is_some(),
+        "validateNewSchemas" => *value == true,
+        _ => *value == false,
+    };
+    !is_default && !value.is_null() && *value != ""
+}
+
+/// For a stored configuration, to which other registries add fields that are not settings.
 pub(crate) fn unsupported_setting(config: &Config) -> Option<&'static str> {
-    let is_set = |value: &Value| !value.is_null() && *value != false && *value != "";
-    UNSUPPORTED
-        .into_iter()
-        .find(|name| config.get(*name).is_some_and(is_set))
+    UNSUPPORTED.into_iter().find(|name| {
+        config
+            .get(*name)
+            .is_some_and(|value| has_effect(name, value))
+    })
+}
+
+/// For a request, of which nothing may be dropped.
+pub(crate) fn unknown_setting(request: &Config) -> Option<&str> {
+    let is_known = |name: &str| ["compatibility", LEVEL, "normalize", "subject"].contains(&name);
+    let unknown = request
+        .iter()
+        .find(|(name, value)| !is_known(name) && has_effect(name, value));
+    unknown.map(|(name, _)| name.as_str())
 }
 
 /// The spelling in `known` of a value in any case.

@@ -85,6 +85,7 @@ pub(crate) struct Stored {
     pub(crate) uses: BTreeSet<(String, i32)>,
     /// Without and with normalization.
     pub(crate) identities: [OnceLock<u128>; 2],
+    pub(crate) java_identity: OnceLock<Option<u128>>,
 }
 
 /// The recently used parsed schemas.
@@ -186,6 +187,7 @@ impl State {
                 has_foreign_maps,
                 uses: BTreeSet::new(),
                 identities: Default::default(),
+                java_identity: OnceLock::new(),
             }
         });
         stored.uses.insert((subject.clone(), number));

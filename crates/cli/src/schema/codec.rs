@@ -1,18 +1,20 @@
 //! Converts between JSON and the keys and values of records, with schemas from a registry.
 
 use std::collections::HashMap;
-use std::io::Write;
 use std::time::{Duration, Instant};
 
 use reqwest::Method;
 use serde_json::Value;
 use timberline_client::{BatchRecord, ProducerRecord};
-use timberline_schema::{Envelope, Format, Part, Reference, References, Schema, SchemaId};
+use timberline_schema::{
+    Envelope, Format, Part, Reference, References, Schema, SchemaId, check_write_rules,
+};
 
 use super::api::{Api, text, version_path};
 use super::encoding::EncodingArgs;
 use crate::failure::Failure;
 use crate::json::{Decoded, DecodedPart};
+use crate::output::{printable, warn};
 
 /// The cache of schemas is emptied at this size.
 const CACHE_BYTES_MAX: usize = 64 << 20;
@@ -47,16 +49,23 @@ async fn parse(api: &Api, root: Value) -> Result<Result<Schema, String>, Failure
     Ok(parsed.map_err(|error| error.to_string()))
 }
 
-/// An import also stores the schemas that only their source can parse.
+/// The registry also stores the schemas that only other programs can parse or evaluate.
 pub(crate) async fn warn_if_unusable(api: &Api, version: Value) -> Result<(), Failure> {
     let id = version["id"].clone();
-    if let Err(cause) = parse(api, version).await? {
-        let _ = writeln!(
-            std::io::stderr(),
-            "warning: schema {id} is served, but cannot be used to decode, validate or compare: {}",
-            crate::output::printable(&cause)
-        );
-    }
+    let problem = match parse(api, version)
+        .await?
+        .map(|schema| schema.check_supported())
+    {
+        Ok(Ok(())) => return Ok(()),
+        Ok(Err(cause)) => {
+            format!("--encode and content validation may reject its records: {cause}")
+        }
+        Err(cause) => format!("cannot be used to decode, validate or compare: {cause}"),
+    };
+    warn(&format!(
+        "schema {id} is served, but {}",
+        printable(&problem)
+    ));
     Ok(())
 }
 
@@ -169,9 +178,15 @@ impl Encoder {
             let id = found["id"].as_i64().and_then(|id| i32::try_from(id).ok());
             let id =
                 id.ok_or_else(|| Failure::failed("the registry's response has no schema ID"))?;
-            let schema = parse(&api, found)
-                .await?
-                .map_err(|cause| Failure::failed(format!("schema {id} cannot be used: {cause}")))?;
+            let unusable = |cause: String| {
+                Failure::failed(format!("schema {id} cannot be used: {}", printable(&cause)))
+            };
+            if let Some(skipped) =
+                check_write_rules(&found["ruleSet"]).map_err(|error| unusable(error.to_string()))?
+            {
+                warn(&format!("schema {id}: {}", printable(&skipped)));
+            }
+            let schema = parse(&api, found).await?.map_err(unusable)?;
             parts.push(PartSchema {
                 part,
                 id,

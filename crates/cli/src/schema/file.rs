@@ -52,12 +52,12 @@ fn parse_reference(text: &str) -> Result<Value, &'static str> {
 impl SchemaFile {
     fn guess_kind(&self, text: &str) -> Option<Kind> {
         let json: Value = serde_json::from_str(text).unwrap_or_default();
-        match (
-            self.file
-                .extension()
-                .and_then(|extension| extension.to_str()),
-            json["type"].as_str(),
-        ) {
+        let extension = self
+            .file
+            .extension()
+            .unwrap_or_default()
+            .to_ascii_lowercase();
+        match (extension.to_str(), json["type"].as_str()) {
             (Some("proto"), _) => Some(Kind::Protobuf),
             (Some("avsc"), _) | (_, Some("record" | "enum" | "fixed")) => Some(Kind::Avro),
             (_, Some("object")) => Some(Kind::Json),
@@ -78,9 +78,13 @@ impl SchemaFile {
         }
         let text = text.trim_start_matches('\u{feff}');
         let kind = self.kind.or_else(|| self.guess_kind(text));
-        let kind = kind.ok_or_else(|| {
-            Failure::usage("the schema's type is unknown")
-                .next("Add --type avro, protobuf or json.")
+        let kind = kind.ok_or_else(|| match serde_json::from_str::<Value>(text) {
+            Err(error) if text.trim_start().starts_with('{') => {
+                Failure::usage(format!("the schema is not valid JSON: {error}"))
+                    .next("Correct the file. For Avro with comments, add --type avro.")
+            }
+            _ => Failure::usage("the schema's type is unknown")
+                .next("Add --type avro, protobuf or json."),
         })?;
         Ok(
             json!({"schema": text, "schemaType": format!("{kind:?}").to_uppercase(), "references": self.reference}),

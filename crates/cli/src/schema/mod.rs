@@ -271,6 +271,8 @@ async fn register(args: &SubmitArgs) -> Result<(), Failure> {
     if found["version"].is_null() {
         found = api.send(Method::POST, &target(""), &body).await?;
     }
+    // The schema is registered, even if its references cannot be fetched now.
+    let _ = Box::pin(warn_if_unusable(&api, found.clone())).await;
     let (version, id) = (&found["version"], &found["id"]);
     print(
         output,

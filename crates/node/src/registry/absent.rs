@@ -101,6 +101,11 @@ impl Decoder {
 pub enum Encoder {}
 
 impl Encoder {
+    /// Says which of the schema's rules are not executed.
+    pub fn warning(&self) -> Option<String> {
+        None
+    }
+
     /// Cannot be called.
     pub fn has_type(&self, _: &str) -> bool {
         match *self {}

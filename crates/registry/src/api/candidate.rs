@@ -96,6 +96,35 @@ impl Call<'_> {
             })
     }
 
+    /// The latest version that Confluent's registry would find although it is not equal. Callers
+    /// prefer an equal one, so that no schema's ID changes.
+    pub(super) fn equivalent(
+        &self,
+        subject: &str,
+        candidate: &Candidate,
+        with_deleted: bool,
+    ) -> Option<(i32, Version)> {
+        let wanted = &candidate.definition;
+        if let Some(text) = candidate.parsed.without_custom_options() {
+            let mut plain = wanted.clone();
+            plain.text = text;
+            return self.existing(subject, &self.candidate(subject, plain).ok()?, with_deleted);
+        }
+        let (identity, references) = (
+            self.state.java_identity(wanted)?,
+            BTreeSet::from_iter(&wanted.references),
+        );
+        self.state
+            .versions(subject, with_deleted)
+            .rfind(|(_, version)| {
+                let stored = &self.state.schemas[&version.id].definition;
+                (!wanted.has_contract() || wanted.has_contract_of(stored))
+                    && (references.is_empty()
+                        || references == BTreeSet::from_iter(&stored.references))
+                    && self.state.java_identity_of(version.id) == Some(identity)
+            })
+    }
+
     /// For a client that cannot add a version. Most record types are not nested, and so do not
     /// depend on the indexes of Protobuf's maps.
     pub(super) fn existing_with_other_indexes(
@@ -150,6 +179,7 @@ impl Call<'_> {
                 let candidate = self.candidate(subject, definition)?;
                 self.existing(subject, &candidate, with_deleted)
                     .or_else(|| self.existing_with_other_indexes(subject, &candidate, with_deleted))
+                    .or_else(|| self.equivalent(subject, &candidate, with_deleted))
             }
             found => found,
         };

@@ -39,6 +39,14 @@ impl Call<'_> {
     pub(super) fn register(&self, subject: &str) -> Result<Outcome> {
         self.access.require(Right::Write(subject))?;
         let mut json = parse_body(self.body)?;
+        for name in ["schemaTagsToAdd", "schemaTagsToRemove"] {
+            if json[name].as_array().is_some_and(|tags| !tags.is_empty()) {
+                fail!(
+                    NOT_PERMITTED,
+                    "`{name}` is not supported; put the tags into the schema or its metadata"
+                );
+            }
+        }
         // A request may change only the metadata or the rules.
         let has_only_contract = json["schema"].is_null()
             && (json["metadata"].is_object() || json["ruleSet"].is_object());
@@ -71,7 +79,11 @@ impl Call<'_> {
             return self.unchanged(subject, found);
         }
         let mut candidate = self.candidate(subject, definition)?;
-        if let Some(found) = self.existing(subject, &candidate, false).filter(fits) {
+        let known = self.existing(subject, &candidate, false);
+        if let Some(found) = known
+            .or_else(|| self.equivalent(subject, &candidate, false))
+            .filter(fits)
+        {
             return self.unchanged(subject, found);
         }
         if let Ok((_, previous)) = self.latest(subject, false) {

@@ -9,7 +9,7 @@ use crate::error::{Error, Result, fail};
 use crate::record::{Key, number};
 use crate::request::parse_body;
 use crate::settings::{
-    Config, DEFAULT_LEVEL, IMPORT, LEVEL, LEVELS, MODES, one_of, unsupported_setting,
+    Config, DEFAULT_LEVEL, IMPORT, LEVEL, LEVELS, MODES, one_of, unknown_setting,
 };
 
 fn owned(scope: Option<&str>) -> Option<String> {
@@ -57,8 +57,12 @@ impl Call<'_> {
     pub(super) fn set_config(&self, scope: Option<&str>) -> Result<Outcome> {
         self.require_change(scope)?;
         let json = parse_body(self.body)?;
-        if let Some(name) = json.as_object().and_then(unsupported_setting) {
-            fail!(NOT_PERMITTED, "The setting `{name}` is not supported");
+        if let Some(name) = json.as_object().and_then(unknown_setting) {
+            fail!(
+                NOT_PERMITTED,
+                "The setting `{}` is not supported",
+                excerpt(name)
+            );
         }
         let mut config = self
             .state

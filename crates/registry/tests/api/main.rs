@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test stops at the first surprise")]
 
 mod message_indexes;
+mod migration;
 
 use serde_json::{Value, json};
 use timberline_registry::{Access, Error, Record, Request, Right, State, handle};

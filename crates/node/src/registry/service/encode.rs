@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use timberline_proto::error::{ApiError, Reason};
-use timberline_schema::{AvroEncoding, Format, Schema, SchemaId};
+use timberline_schema::{AvroEncoding, Format, Schema, SchemaId, check_write_rules};
 
 use super::{Registry, Rights};
 use crate::base::config;
@@ -13,6 +13,7 @@ use crate::registry::Acls;
 pub struct Encoder {
     id: i32,
     schema: Arc<Schema>,
+    warning: Option<String>,
 }
 
 impl Registry {
@@ -20,7 +21,8 @@ impl Registry {
         let find = || {
             let rights = Rights(Arc::clone(&acls));
             self.compute(&self.api_workers, move |view| {
-                view.state.schema_for(SchemaId::Id(id), &rights)
+                let found = view.state.schema_for(SchemaId::Id(id), &rights);
+                found.map(|(id, schema)| (schema, check_write_rules(&view.state.rule_set(id))))
             })
         };
         let found = match find().await {
@@ -30,20 +32,33 @@ impl Registry {
                 find().await?
             }
         };
-        found
-            .map(|(id, schema)| Encoder { id, schema })
-            .map_err(|error| {
-                let reason = if error.status() == 403 {
-                    Reason::PermissionDenied
-                } else {
-                    Reason::InvalidArgument
-                };
-                ApiError::new(reason, format!("schema {id}: {}", error.message))
-            })
+        let (schema, rules) = found.map_err(|error| {
+            let reason = if error.status() == 403 {
+                Reason::PermissionDenied
+            } else {
+                Reason::InvalidArgument
+            };
+            ApiError::new(reason, format!("schema {id}: {}", error.message))
+        })?;
+        let warning = rules.map_err(|error| {
+            ApiError::new(Reason::InvalidArgument, format!("schema {id}: {error}"))
+        })?;
+        Ok(Encoder {
+            id,
+            schema,
+            warning,
+        })
     }
 }
 
 impl Encoder {
+    /// Says which of the schema's rules are not executed.
+    pub fn warning(&self) -> Option<String> {
+        self.warning
+            .as_ref()
+            .map(|warning| format!("schema {}: {warning}", self.id))
+    }
+
     /// Whether the schema has this `schemaType`.
     pub fn has_type(&self, name: &str) -> bool {
         Format::named(Some(name)) == Some(self.schema.format())
