@@ -1,11 +1,13 @@
 //! Bounds on the memory, the processor time and the waiting of all requests together.
 
+use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::body::{BodyDataStream, HttpBody};
 use bytes::Bytes;
+use flate2::bufread::MultiGzDecoder;
 use futures::StreamExt;
 use timberline_node::{Flow, Session};
 use timberline_proto::error::{ApiError, Reason};
@@ -137,6 +139,25 @@ impl Limits {
             false => Reply::error(50301, "the broker is stopping"),
         })?
         .0
+    }
+}
+
+/// Decompresses a body, to which the same limit applies as to any other. Blocking.
+pub(super) fn gunzip(body: &[u8]) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    match MultiGzDecoder::new(body)
+        .take(BODY_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut bytes)
+    {
+        Ok(..=BODY_BYTES_MAX) => Ok(bytes),
+        Ok(_) => Err(Reply::error(
+            413,
+            format!("the decompressed body exceeds {BODY_BYTES_MAX} bytes"),
+        )),
+        Err(error) => Err(Reply::error(
+            400,
+            format!("the body is not valid gzip: {error}"),
+        )),
     }
 }
 

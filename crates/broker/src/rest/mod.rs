@@ -3,7 +3,8 @@
 //! - This module authenticates and routes. `limits` bounds memory and waiting, and `response` has
 //!   the errors.
 //! - `produce` writes the records that `input` parses. `topics` describes and reads topics, and
-//!   `queues` receives and acknowledges jobs. `output` has the JSON of their records.
+//!   `queues` receives and acknowledges jobs. `output` has the JSON of their records, and
+//!   `queue_options` that of a new queue.
 //!
 //! **Invariant.** Status 200 means that the whole request has succeeded.
 
@@ -11,6 +12,7 @@ mod input;
 mod limits;
 mod output;
 mod produce;
+mod queue_options;
 mod queues;
 mod response;
 mod time;
@@ -76,6 +78,8 @@ struct Call<'a> {
     /// In lower case, and without parameters.
     media_type: String,
     body: Bytes,
+    /// Fluent Bit repeats a request whose response exceeds 4 KiB.
+    needs_short_response: bool,
 }
 
 impl Call<'_> {
@@ -206,9 +210,12 @@ async fn perform(
     check_browser(&server.node, &head.headers)?;
     session.set_client_name(login::user_agent(&head.headers));
     login::log_in(&session, &head.headers).await?;
-    if !["", "identity"].contains(&text_of(&head.headers, header::CONTENT_ENCODING)) {
-        return Err(Reply::error(415, "compressed bodies are not supported"));
-    }
+    let is_compressed =
+        match &*text_of(&head.headers, header::CONTENT_ENCODING).to_ascii_lowercase() {
+            "" | "identity" => false,
+            "gzip" | "x-gzip" => true,
+            _ => return Err(Reply::error(415, "a body can be compressed only with gzip")),
+        };
     if head
         .headers
         .contains_key(timberline_state::delays::time::DELIVER_AT)
@@ -231,14 +238,21 @@ async fn perform(
         _ => &[Flow::Requests],
     };
     limits::admit(&mut session, flows).await?;
-    let call = Call {
+    let mut call = Call {
         limits: &server.limits,
         default_avro_encoding: server.node.config().kafka.rest_avro_encoding.0,
         session,
         query: Query::parse(head.uri.query().unwrap_or_default())?,
         media_type: media_type.trim().to_ascii_lowercase(),
         body: server.limits.receive(body).await?,
+        needs_short_response: login::user_agent(&head.headers).starts_with("Fluent-Bit"),
     };
+    if is_compressed && !call.body.is_empty() {
+        let compressed = std::mem::take(&mut call.body);
+        let plain = call.compute(move || limits::gunzip(&compressed)).await?;
+        drop(server.limits.reserve(plain.len())?);
+        call.body = server.limits.counted(plain);
+    }
     let method = if head.method == Method::HEAD {
         "GET"
     } else {

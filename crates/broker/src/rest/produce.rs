@@ -45,6 +45,8 @@ struct Results<'a> {
     error_code: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     message: Option<&'a str>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>) -> Result<Reply> {
@@ -100,6 +102,7 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
         return Box::pin(produce(call, topic, partition)).await;
     }
     let (mut _memory, mut ids) = (limits.reserve(memory_of(&records))?, [None; 2]);
+    let mut warnings = Vec::new();
     if let Format::Schema(kind) = format {
         let mut encoders = [None, None];
         for (part, (id, text)) in schemas.into_iter().enumerate() {
@@ -117,6 +120,7 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
                 )));
             }
         }
+        warnings.extend(encoders.iter().flatten().filter_map(SchemaEncoder::warning));
         records = call
             .compute(move || encode(records, &encoders, encoding))
             .await?;
@@ -125,16 +129,22 @@ pub(super) async fn produce(call: &Call<'_>, topic: &str, partition: Option<i32>
         _memory = limits.reserve(memory_of(&records))?;
     }
     let results = session.write_records(topic, records).await?;
-    match results.len() <= INLINE_RECORDS_MAX {
-        true => respond(&results, times, ids),
-        false => call.compute(move || respond(&results, times, ids)).await,
+    let (is_small, has_offsets) = (
+        results.len() <= INLINE_RECORDS_MAX,
+        !call.needs_short_response,
+    );
+    let respond = move || respond(&results, times, (ids, warnings), has_offsets);
+    match is_small {
+        true => respond(),
+        false => call.compute(respond).await,
     }
 }
 
 fn respond(
     results: &[ProduceOnceResult],
     times: Vec<Option<i64>>,
-    ids: [Option<i32>; 2],
+    (ids, warnings): ([Option<i32>; 2], Vec<String>),
+    has_offsets: bool,
 ) -> Result<Reply> {
     let errors = Vec::from_iter(
         results
@@ -154,7 +164,8 @@ fn respond(
         });
     let error = deciding(errors.iter().flatten());
     let results = Results {
-        offsets: offsets.collect(),
+        offsets: offsets.take_while(|_| has_offsets).collect(),
+        warnings,
         key_schema_id: ids[0],
         value_schema_id: ids[1],
         error_code: error.map(code_of),

@@ -16,6 +16,7 @@ use super::Call;
 use super::input::List;
 use super::limits::{WAIT_MS_MAX, retrying};
 use super::output::{Output, memory_of, with_records};
+use super::queue_options::{self, QueueOptions};
 use super::response::{Reply, Result, code_of, deciding, invalid, ok};
 use super::time::duration_ms;
 
@@ -53,44 +54,30 @@ fn only_topic(topics: Vec<String>) -> Result<String> {
 }
 
 pub(super) async fn create(call: &Call<'_>, queue: &str) -> Result<Reply> {
-    #[derive(Deserialize)]
-    #[serde(deny_unknown_fields)]
-    struct Options {
-        topic: Option<String>,
-        dead_letters: Option<String>,
-        #[serde(default)]
-        delays: bool,
+    if call.body.len() > queue_options::BYTES_MAX {
+        return Err(Reply::error(
+            413,
+            format!("the body exceeds {} bytes", queue_options::BYTES_MAX),
+        ));
     }
-
-    let (
-        Options {
-            topic,
-            dead_letters,
-            delays,
-        },
-        session,
-    ) = (call.options()?, &call.session);
+    let (options, session) = (call.options::<QueueOptions>()?, &call.session);
+    let mut request = options
+        .into_request(queue, session.now_ms())
+        .map_err(invalid)?;
     session.allow(Operation::Read, Resource::Group(queue))?;
     let known = unless(Reason::UnknownGroup, topics_of(call, queue).await)?;
-    let topic = match (topic, known) {
-        (Some(topic), _) => topic,
-        (None, Some(known)) if !known.is_empty() => only_topic(known)?,
-        (None, _) => queue.to_owned(),
-    };
-    session.allow(Operation::Read, Resource::Topic(&topic))?;
-    let request = v1::CreateQueueRequest {
-        queue: Some(v1::ConfigureQueueRequest {
-            group_id: queue.to_owned(),
-            changes: Vec::new(),
-            dead_letter_topic: dead_letters,
-        }),
-        topics: vec![topic.clone()],
-        start: None,
-        delays,
-    };
-    let warnings = session.call(request).await?.warnings.into_iter();
-    let warnings = Value::from_iter(warnings.map(|warning| warning.message));
-    ok(&json!({"queue": queue, "topic": topic, "warnings": warnings}))
+    if request.topics.is_empty() {
+        request.topics.push(match known {
+            Some(known) if !known.is_empty() => only_topic(known)?,
+            _ => queue.to_owned(),
+        });
+    }
+    for topic in &request.topics {
+        session.allow(Operation::Read, Resource::Topic(topic))?;
+    }
+    let setup = session.call(request).await?;
+    let warnings = Value::from_iter(setup.warnings.into_iter().map(|warning| warning.message));
+    ok(&json!({"queue": queue, "topic": setup.topics.first(), "warnings": warnings}))
 }
 
 pub(super) async fn receive(call: &Call<'_>, queue: &str) -> Result<Reply> {

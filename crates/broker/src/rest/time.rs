@@ -21,7 +21,7 @@ pub(super) fn duration_ms(text: &str) -> Result<i64, String> {
 }
 
 /// Rounds up, so that no record is early.
-fn rfc3339_ms(text: &str) -> Option<i64> {
+pub(super) fn rfc3339_ms(text: &str) -> Option<i64> {
     // An unescaped plus in a query arrives as a space.
     let with_plus = || {
         text.rsplit_once(' ')
