@@ -245,7 +245,13 @@ impl From<Error> for Failure {
                 "Check --from: it takes Kafka listener addresses, usually port 9092. Use --from-tls-ca if the source requires TLS, and --from-user if it requires authentication."
             }
             Error::Authentication(_) => {
-                "Check --from-user and TIMBERLINE_FROM_PASSWORD, or TIMBERLINE_FROM_TOKEN."
+                "Check --from-user and TIMBERLINE_FROM_PASSWORD, or TIMBERLINE_FROM_TOKEN. For tokens that expire, use --from-token-file or --from-token-command."
+            }
+            Error::Token(_) => {
+                "Check --from-token-file or --from-token-command, and --from-sasl-extension."
+            }
+            Error::UnsupportedApi { .. } => {
+                "The source must offer this call in a version of Kafka 1.1 or later."
             }
             Error::SameCluster => "Specify a different cluster with --from or --bootstrap.",
             Error::NoTopic { .. } => "Check --topic; without it all topics are copied.",

@@ -69,7 +69,8 @@ pub(crate) async fn from_leader(
         };
         // The end offsets of an earlier pass are stale.
         let is_at_end = ends && has_fetched && partitions.iter().all(is_idle);
-        if is_at_end || Instant::now() >= until || stop.load(Ordering::Relaxed) {
+        let must_log_in = has_fetched && !leader.is_fresh();
+        if is_at_end || must_log_in || Instant::now() >= until || stop.load(Ordering::Relaxed) {
             break;
         }
         let wanted = partitions[first..].iter().chain(&partitions[..first]);

@@ -25,6 +25,9 @@ pub enum Error {
     /// Authentication with the source cluster failed.
     #[error("authentication with the source cluster failed: {0}")]
     Authentication(String),
+    /// A renewable token could not be obtained, or was rejected.
+    #[error("authentication with the source cluster failed: {0}")]
+    Token(String),
     /// A response could not be decoded.
     #[error("{address} sent an invalid response: {cause}")]
     InvalidResponse {
@@ -37,7 +40,7 @@ pub enum Error {
     #[error(transparent)]
     Target(#[from] timberline_client::Error),
     /// A source broker supports no compatible version of an API.
-    #[error("{address} supports no compatible version of {call}; Kafka 2.1 or later is required")]
+    #[error("{address} supports no compatible version of {call}")]
     UnsupportedApi {
         /// The broker's address.
         address: String,
@@ -113,7 +116,7 @@ impl Error {
     /// Whether a retry may succeed.
     pub(crate) fn is_retriable(&self) -> bool {
         match self {
-            Error::Unreachable { .. } | Error::Rejected { .. } => true,
+            Error::Unreachable { .. } | Error::Rejected { .. } | Error::Token(_) => true,
             Error::Target(error) => error.is_retriable(),
             _ => false,
         }

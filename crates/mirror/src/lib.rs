@@ -52,7 +52,7 @@ use tokio::time::Instant;
 pub use error::Error;
 pub use options::Options;
 pub use plan::Plan;
-pub use source::{Access, Connection as KafkaConnection, Login};
+pub use source::{Access, Connection as KafkaConnection, Login, Token, TokenSource};
 pub use verify::Verification;
 
 use partition::{BUFFER_BYTES, CODEC, Halt, Partition, Target};

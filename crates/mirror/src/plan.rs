@@ -1,6 +1,6 @@
 //! The dry run: reports what would be copied and what would differ.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -77,6 +77,7 @@ impl Mirror {
         self.check_requested_topics(&view)?;
         let omitted = self.omitted_delays(&view).await?;
         self.notes.extend(omitted);
+        self.note_size_limit(&view).await;
         let deleted = self.deleted_topics(&view).await?;
         self.notes.extend(deleted);
         let deleted = self.deleted_offsets(&view).await?;
@@ -88,6 +89,7 @@ impl Mirror {
             }
             plan.topics += 1;
             plan.partitions += topic.leaders.len();
+            self.try_reading(name, topic).await;
             let ranges = self.source.ranges(name, topic).await;
             if ranges.len() < topic.leaders.len() {
                 let (readable, all) = (ranges.len(), topic.leaders.len());
@@ -130,6 +132,34 @@ impl Mirror {
             .await?;
         plan.groups = groups;
         Ok(plan)
+    }
+
+    /// Reads one of a topic's partitions from each leader, and reports the first failure.
+    async fn try_reading(&mut self, name: &Arc<str>, topic: &Topic) {
+        let by_leader = BTreeMap::from_iter(topic.leaders.iter().copied().zip(0..));
+        for (leader, number) in by_leader.range(0..) {
+            if let Err(error) = self.source.try_reading(name, *number, *leader).await {
+                return self
+                    .differences
+                    .add(name, vec![format!("records cannot be copied: {error}")]);
+            }
+        }
+    }
+
+    /// Warns if the source's brokers accept larger records than the target's. A topic's own limit
+    /// does not show that, because it can be lowered, and dead letters are exempt from it.
+    pub(crate) async fn note_size_limit(&mut self, view: &SourceMetadata) {
+        let selected = view
+            .topics
+            .iter()
+            .find(|(name, topic)| self.options.includes(name, topic.is_internal));
+        if let Some((name, _)) = selected
+            && let Some(source) = self.source.record_bytes_max().await
+            && let Ok(target) = settings::broker_limit(&self.client.admin(), name, source).await
+            && target < source
+        {
+            self.notes.push(format!("the source's brokers accept records of {source} bytes, but the target's at most {target} (limits.message_bytes_max); larger records cannot be copied"));
+        }
     }
 
     /// Describes each delay topic that the selection separates from its target.

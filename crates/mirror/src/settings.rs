@@ -205,13 +205,8 @@ pub(crate) async fn plan(
         match admin.create_topic(alone).await {
             Ok(_) => topic = add(topic, &item),
             Err(_) if item.key == MESSAGE_BYTES => {
-                let accepts = async |bytes: usize| {
-                    let alone = bare.clone().config(MESSAGE_BYTES, bytes.to_string());
-                    let checked = admin.create_topic(alone.validate_only(true)).await;
-                    is_valid(checked.map(drop))
-                };
                 let wanted = item.value.parse().unwrap_or(usize::MAX);
-                let limit = largest(wanted, accepts).await?;
+                let limit = largest_for_new(admin, &bare, wanted).await?;
                 topic = topic.config(MESSAGE_BYTES, limit.to_string());
                 notes.push(item.not_preserved_note(&format!(
                     "the target brokers accept at most {limit} bytes (limits.message_bytes_max); larger records cannot be copied"
@@ -527,6 +522,34 @@ pub(crate) async fn largest_message(
         is_valid(admin.alter_config(topic, &[change], true).await.map(drop))
     };
     largest(wanted, accepts).await
+}
+
+/// Like [`largest_message`], for a topic that does not exist yet.
+async fn largest_for_new(admin: &Admin, topic: &NewTopic, wanted: usize) -> Result<usize, Error> {
+    let accepts = async |bytes: usize| {
+        let topic = topic.clone().config(MESSAGE_BYTES, bytes.to_string());
+        is_valid(
+            admin
+                .create_topic(topic.validate_only(true))
+                .await
+                .map(drop),
+        )
+    };
+    largest(wanted, accepts).await
+}
+
+/// Like [`largest_message`], whether or not the topic exists.
+pub(crate) async fn broker_limit(
+    admin: &Admin,
+    topic: &str,
+    wanted: usize,
+) -> Result<usize, Error> {
+    match largest_for_new(admin, &NewTopic::new(topic, 1), wanted).await {
+        Err(error) if error.reason() == Some(Reason::TopicExists) => {
+            largest_message(admin, topic, wanted).await
+        }
+        limit => limit,
+    }
 }
 
 /// Finds the largest size limit that the target accepts, up to `wanted` bytes.

@@ -46,6 +46,7 @@ impl Mirror {
         if !self.startup_checks_done {
             self.check_requested_topics(view)?;
             self.note_omitted_delays(view).await?;
+            self.note_size_limit(view).await;
             self.await_stable_ends(&self.recently_copied().await?)
                 .await?;
             let deleted = self.deleted_topics(view).await?;

@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use timberline_client::ClientTls;
-use timberline_mirror::{Access, Login};
+use timberline_mirror::{Access, Login, Token, TokenSource};
 
 use crate::connect::variable;
 use crate::failure::Failure;
-use crate::values::first_line;
+use crate::values::{first_line, parse_pair};
 
 /// Secrets are read from environment variables, because flags are visible in the process list.
 const PASSWORD: &str = "TIMBERLINE_FROM_PASSWORD";
@@ -39,6 +39,15 @@ pub(crate) struct SourceArgs {
     /// on the network path can read it.
     #[arg(long, requires = "from_user")]
     from_password_in_clear: bool,
+    /// Log in with the token in this file, which is read again for each connection.
+    #[arg(long, value_name = "FILE", conflicts_with = "from_user")]
+    from_token_file: Option<PathBuf>,
+    /// Log in with the token that this shell command prints. It runs again for each connection.
+    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["from_user", "from_token_file"])]
+    from_token_command: Option<String>,
+    /// A SASL extension to send with the token, such as logicalCluster=lkc-123; repeatable.
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_pair, conflicts_with = "from_user")]
+    from_sasl_extension: Vec<(String, String)>,
     /// Connect to the source with TLS and trust the CAs in this file; `system` selects the system
     /// CAs.
     #[arg(long, value_name = "FILE")]
@@ -88,9 +97,24 @@ impl SourceArgs {
             .map_err(|error| Failure::usage(error.to_string()))
     }
 
+    fn token(&self) -> Result<Option<Token>, Failure> {
+        let source = (self.from_token_file.clone().map(TokenSource::File))
+            .or(self.from_token_command.clone().map(TokenSource::Command))
+            .or_else(|| variable(TOKEN).map(TokenSource::Fixed));
+        match source {
+            Some(source) => Token::new(source, &self.from_sasl_extension)
+                .map(Some)
+                .map_err(Failure::usage),
+            None if self.from_sasl_extension.is_empty() => Ok(None),
+            None => Err(Failure::usage("SASL extensions require a token").next(
+                "Specify --from-token-file or --from-token-command, or set TIMBERLINE_FROM_TOKEN.",
+            )),
+        }
+    }
+
     fn login(&self) -> Result<Option<Login>, Failure> {
         let Some(user) = &self.from_user else {
-            return Ok(variable(TOKEN).map(Login::Token));
+            return Ok(self.token()?.map(Login::Token));
         };
         let password = match &self.from_password_file {
             Some(file) => {

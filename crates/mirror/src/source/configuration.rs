@@ -1,4 +1,4 @@
-//! Reads the settings of the source's topics and groups.
+//! Reads the settings of the source's brokers, topics and groups.
 
 use timberline_kafka::messages::describe_configs;
 
@@ -8,6 +8,7 @@ use crate::settings::{Origin, Setting, drop_unused_limit, pause_delivery, replac
 
 /// Kafka's configuration resource type for topics.
 const TOPIC: i8 = 2;
+const BROKER: i8 = 4;
 /// The resource type for groups, and the source of a value that is set on a group.
 const GROUP: i8 = 32;
 const SET_ON_GROUP: i8 = 8;
@@ -30,6 +31,15 @@ impl Source {
     /// Fetches a group's effective configuration. Explicit values have [`Origin::Topic`].
     pub(crate) async fn group_settings(&mut self, group: &str) -> Result<Vec<Setting>, Error> {
         self.configuration(GROUP, group).await
+    }
+
+    /// The largest batch that the brokers accept, if they reveal it.
+    pub(crate) async fn record_bytes_max(&mut self) -> Option<usize> {
+        let broker = self.any_broker().ok()?.to_string();
+        let settings = self.configuration(BROKER, &broker).await.ok()?.into_iter();
+        let limits = settings
+            .filter(|item| ["message.max.bytes", "limits.message_bytes_max"].contains(&&*item.key));
+        limits.filter_map(|item| item.value.parse().ok()).max()
     }
 
     async fn configuration(

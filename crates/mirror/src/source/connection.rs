@@ -12,7 +12,7 @@ use timberline_kafka::{Request, frame};
 use timberline_runtime::net::TcpStream;
 use timberline_tls::{Outgoing, dial};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::Error;
 
@@ -20,6 +20,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum response size: enough for a full fetch plus the largest batch.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
+/// Timberline lists delay topics only for this client ID.
 const CLIENT: &str = "timberline-mirror";
 /// The first two bytes of a TLS alert.
 const TLS_ALERT: usize = 0x1503;
@@ -35,6 +36,8 @@ pub struct Connection {
     last_correlation_id: i32,
     /// The broker's supported version range for each API.
     supported: HashMap<i16, (i16, i16)>,
+    /// When to log in again, before the broker ends the session.
+    renew_at: Option<Instant>,
 }
 
 impl Connection {
@@ -80,6 +83,7 @@ impl Connection {
             stream,
             last_correlation_id: 0,
             supported: HashMap::new(),
+            renew_at: None,
         };
         let request = api_versions::Request::default();
         let response = connection
@@ -89,6 +93,17 @@ impl Connection {
         let supported = supported.map(|api| (api.api_key, (api.min_version, api.max_version)));
         connection.supported = supported.collect();
         Ok(connection)
+    }
+
+    /// A lifetime of 0 is unlimited.
+    pub(super) fn set_session_lifetime(&mut self, ms: i64) {
+        let usable = Duration::from_millis(ms.unsigned_abs()) / 4 * 3;
+        self.renew_at = Instant::now().checked_add(usable).filter(|_| ms > 0);
+    }
+
+    /// False if the session is about to expire, so that a new connection is needed.
+    pub(crate) fn is_fresh(&self) -> bool {
+        self.renew_at.is_none_or(|at| Instant::now() < at)
     }
 
     /// Sends a request in the newest mutually supported version. The connection is unusable after

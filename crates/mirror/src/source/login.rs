@@ -6,10 +6,11 @@ use timberline_kafka::messages::{sasl_authenticate, sasl_handshake};
 use timberline_login::{Mechanism, ScramClient, ScramError};
 
 use super::connection::Connection;
+use super::token::Token;
 use crate::Error;
 
-/// The version used for `SaslHandshake` and `SaslAuthenticate`.
-const VERSION: i16 = 1;
+/// The version of `SaslHandshake` that is followed by `SaslAuthenticate`.
+const HANDSHAKE_VERSION: i16 = 1;
 
 /// Security settings for the source cluster.
 #[derive(Clone, Debug, Default)]
@@ -33,7 +34,7 @@ pub enum Login {
         allows_plaintext: bool,
     },
     /// A token signed by an issuer that the source trusts (OAUTHBEARER).
-    Token(String),
+    Token(Token),
 }
 
 impl std::fmt::Debug for Login {
@@ -98,7 +99,9 @@ pub(super) async fn open(broker: i32, address: &str, access: &Access) -> Result<
         let request = sasl_handshake::Request {
             mechanism: sasl.name().to_owned(),
         };
-        let response = connection.request_with_version(&request, VERSION).await?;
+        let response = connection
+            .request_with_version(&request, HANDSHAKE_VERSION)
+            .await?;
         if response.error_code == 0 {
             authenticate(&mut connection, login, sasl).await?;
             return Ok(connection);
@@ -136,17 +139,13 @@ async fn authenticate(
             let result = sasl_exchange(connection, format!("\0{user}\0{password}")).await;
             result.map(drop)
         }
-        (Login::Token(token), _) => {
-            let message = format!("n,,\x01auth=Bearer {token}\x01\x01");
-            let response = sasl_exchange(connection, message).await?;
-            match response.is_empty() {
-                true => Ok(()),
-                // A non-empty challenge carries the reason for the rejection.
-                false => Err(Error::Authentication(
-                    String::from_utf8_lossy(&response).into_owned(),
-                )),
-            }
-        }
+        (Login::Token(token), _) => match sasl_exchange(connection, token.message().await?).await {
+            Ok(challenge) if challenge.is_empty() => Ok(()),
+            // A non-empty challenge carries the reason for the rejection.
+            Ok(reason) => Err(token.failure(String::from_utf8_lossy(&reason).into_owned())),
+            Err(Error::Authentication(reason)) => Err(token.failure(reason)),
+            Err(error) => Err(error),
+        },
     }
 }
 
@@ -154,7 +153,8 @@ async fn sasl_exchange(connection: &mut Connection, message: String) -> Result<B
     let request = sasl_authenticate::Request {
         auth_bytes: message.into(),
     };
-    let response = connection.request_with_version(&request, VERSION).await?;
+    let response = connection.request(&request, 0..=1).await?;
+    connection.set_session_lifetime(response.session_lifetime_ms);
     match response.error_code {
         0 => Ok(response.auth_bytes),
         _ => Err(Error::Authentication(

@@ -4,7 +4,9 @@ mod configuration;
 mod connection;
 mod group_list;
 mod login;
+mod probe;
 pub(crate) mod records;
+mod token;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{Range, RangeInclusive};
@@ -23,18 +25,19 @@ use crate::Error;
 pub use connection::Connection;
 pub use login::{Access, Login};
 pub(crate) use records::{DecodedBatch, committed};
+pub use token::{Token, TokenSource};
 
-/// Supported API versions. Kafka has supported the lowest version in each range since release 2.1.
+/// Supported API versions. Some managed services offer only those of Kafka 1.
 mod version {
     use std::ops::RangeInclusive;
 
-    pub(super) const METADATA: RangeInclusive<i16> = 5..=12;
-    pub(super) const FETCH: RangeInclusive<i16> = 10..=12;
+    pub(super) const METADATA: RangeInclusive<i16> = 4..=12;
+    pub(super) const FETCH: RangeInclusive<i16> = 4..=12;
     pub(super) const LIST_OFFSETS: RangeInclusive<i16> = 2..=5;
     pub(super) const DESCRIBE_CONFIGS: RangeInclusive<i16> = 1..=4;
-    pub(super) const LIST_GROUPS: RangeInclusive<i16> = 1..=5;
-    pub(super) const FIND_COORDINATOR: RangeInclusive<i16> = 1..=3;
-    pub(super) const OFFSET_FETCH: RangeInclusive<i16> = 5..=7;
+    pub(super) const LIST_GROUPS: RangeInclusive<i16> = 0..=5;
+    pub(super) const FIND_COORDINATOR: RangeInclusive<i16> = 0..=3;
+    pub(super) const OFFSET_FETCH: RangeInclusive<i16> = 2..=7;
     pub(super) const SHARE_OFFSETS: RangeInclusive<i16> = 0..=0;
     pub(super) const DESCRIBE_ACLS: RangeInclusive<i16> = 1..=3;
     /// Describing quotas requires Kafka 2.6, and describing users requires Kafka 2.7.
@@ -114,7 +117,7 @@ impl Source {
             cause: "no address".to_owned(),
         };
         for (id, address) in known.chain(named).collect::<Vec<_>>() {
-            let connection = match self.connections.remove(&id) {
+            let connection = match self.connections.remove(&id).filter(Connection::is_fresh) {
                 Some(connection) => Ok(connection),
                 None => login::open(id, &address, &self.access).await,
             };
@@ -176,7 +179,11 @@ impl Source {
     }
 
     async fn take_connection(&mut self, broker: i32) -> Result<Connection, Error> {
-        if let Some(connection) = self.connections.remove(&broker) {
+        if let Some(connection) = self
+            .connections
+            .remove(&broker)
+            .filter(Connection::is_fresh)
+        {
             return Ok(connection);
         }
         match self.addresses.get(&broker) {
@@ -564,6 +571,14 @@ pub(crate) async fn fetch_from(
     leader: &mut Connection,
     wanted: Vec<(Arc<str>, i32, i64)>,
 ) -> Result<fetch::Response, Error> {
+    let response = leader
+        .request(&fetch_request(wanted), version::FETCH)
+        .await?;
+    check("the fetch request", response.error_code)?;
+    Ok(response)
+}
+
+fn fetch_request(wanted: Vec<(Arc<str>, i32, i64)>) -> fetch::Request {
     let item = |(topic, partition, offset): (Arc<str>, i32, i64)| fetch::FetchTopic {
         topic: topic.to_string(),
         partitions: vec![fetch::FetchPartition {
@@ -574,15 +589,12 @@ pub(crate) async fn fetch_from(
         }],
         ..Default::default()
     };
-    let request = fetch::Request {
+    fetch::Request {
         max_wait_ms: WAIT_MS,
         min_bytes: 1,
         max_bytes: FETCH_BYTES,
         isolation_level: READ_COMMITTED,
         topics: wanted.into_iter().map(item).collect(),
         ..fetch::Request::default()
-    };
-    let response = leader.request(&request, version::FETCH).await?;
-    check("the fetch request", response.error_code)?;
-    Ok(response)
+    }
 }

@@ -343,6 +343,12 @@ fn broker_settings(client: &Client) -> Vec<(&'static str, &'static str, String)>
         ("broker.rack", "broker.rack", config.broker.rack.clone()),
         ("default.replication.factor", "", replicas.to_string()),
         ("delete.topic.enable", "", true.to_string()),
+        // Kafka has no such key. The mirror compares it with its target's.
+        (
+            "limits.message_bytes_max",
+            "limits.message_bytes_max",
+            config.limits.message_bytes_max.0.to_string(),
+        ),
         ("log.dirs", "storage.data_dir", data_dir),
         (
             "log.retention.bytes",

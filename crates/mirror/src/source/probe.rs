@@ -1,0 +1,38 @@
+//! Tries the calls with which a partition is copied, for the dry run.
+
+use std::sync::Arc;
+
+use timberline_kafka::Code;
+use timberline_kafka::messages::fetch;
+
+use super::{Source, check, fetch_request, version};
+use crate::Error;
+
+impl Source {
+    /// Looks up a partition's offsets, and fetches its first batch without waiting for one.
+    pub(crate) async fn try_reading(
+        &mut self,
+        topic: &Arc<str>,
+        partition: i32,
+        leader: i32,
+    ) -> Result<(), Error> {
+        let start = self.range(topic, partition, leader).await?.start;
+        let request = fetch::Request {
+            max_wait_ms: 0,
+            max_bytes: 1,
+            ..fetch_request(vec![(Arc::clone(topic), partition, start)])
+        };
+        let response = self.send_request(leader, &request, version::FETCH).await?;
+        let partitions = response
+            .responses
+            .iter()
+            .flat_map(|topic| &topic.partitions);
+        let codes = partitions
+            .map(|data| data.error_code)
+            .chain([response.error_code]);
+        // Retention may just have moved the start.
+        codes
+            .filter(|code| *code != Code::OffsetOutOfRange.number())
+            .try_for_each(|code| check("the Fetch request", code))
+    }
+}
