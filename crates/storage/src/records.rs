@@ -10,10 +10,11 @@ pub(crate) mod export;
 pub(crate) mod read;
 pub(crate) mod time;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Weak};
 
 use timberline_runtime::PastBug;
+use timberline_runtime::sync::Mutex;
 
 use crate::format::producers::Producers;
 use crate::segments::SegmentList;
@@ -44,6 +45,8 @@ pub struct Records {
     proposed_start: AtomicI64,
     /// See [`crate::RaftLog::removable_below`].
     pub(crate) removable_below: AtomicI64,
+    /// See [`crate::RaftLog::retention_hold`].
+    pub(crate) retention_holds: Mutex<Vec<Weak<AtomicI64>>>,
 }
 
 impl Records {
@@ -57,6 +60,7 @@ impl Records {
             withheld_below: AtomicI64::new(0),
             proposed_start: AtomicI64::new(0),
             removable_below: AtomicI64::new(0),
+            retention_holds: Mutex::default(),
         }
     }
 

@@ -1,5 +1,7 @@
 """Scheduled and postponed jobs with patterns, purges and retention."""
 
+import time
+
 import pytest
 from confluent_kafka import Consumer, KafkaError
 
@@ -92,3 +94,24 @@ def test_a_job_does_not_wait_beyond_retention(start):
     assert "retention" in release(job, 422, delay="7d")["message"]
     release(job, 200, delay="6d")
     assert cluster.api("POST /queues/t/receive", {"wait_ms": 2000})["records"] == []
+
+
+def test_a_size_limit_ends_a_back_off_only_when_it_is_reached_and_waits_for_the_job(start):
+    cluster = start(1, FAST_CLEANUP)
+    cluster.create_topic("t", 1, {"retention.bytes": 4_000_000})
+    cluster.api("PUT /queues/t", {"backoff": ["10m"], "order": "key"})
+    filler = {"key": "k", "value": "x" * 950_000}
+
+    def receive(wait_ms):
+        return cluster.api("POST /queues/t/receive", {"wait_ms": wait_ms})["records"]
+
+    cluster.post("t", {"key": "k", "value": "job"})
+    cluster.api("POST /queues/t/acknowledge", {"records": [{"receipt": receive(20_000)[0]["receipt"], "action": "release"}]})
+    for _ in range(5):
+        cluster.post("t", filler)
+    assert receive(3000) == []
+    cluster.post("t", *[filler] * 4)
+    time.sleep(3)
+    [job] = receive(20_000)
+    assert (job["offset"], job["attempt"]) == (0, 2)
+    wait_for("retention", lambda: cluster.partitions("t")[0]["log_start_offset"] > 0, 60)

@@ -1,7 +1,7 @@
 //! Retention by time and size, and segment rolling.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use super::{LogState, RaftLog};
 use crate::Ages;
@@ -54,6 +54,28 @@ impl RaftLog {
             .store(offset, Ordering::Release);
     }
 
+    /// Returns an offset from which retention keeps the local records, until it is dropped or the disk
+    /// is full.
+    pub fn retention_hold(&self) -> Arc<AtomicI64> {
+        let (hold, mut holds) = (
+            Arc::new(AtomicI64::new(i64::MAX)),
+            self.records().retention_holds.lock(),
+        );
+        holds.retain(|other| other.strong_count() > 0);
+        holds.push(Arc::downgrade(&hold));
+        hold
+    }
+
+    fn held_from(&self) -> i64 {
+        let holds = &self.records().retention_holds;
+        let lowest = holds
+            .lock()
+            .iter()
+            .filter_map(|hold| Some(hold.upgrade()?.load(Ordering::Acquire)))
+            .min();
+        lowest.filter(|_| !self.is_disk_full()).unwrap_or(i64::MAX)
+    }
+
     /// Returns the log start that retention requires, or `None` if nothing has expired. The leader
     /// proposes it with [`RaftLog::append_log_start`]. The newest segment expires only by age, and only
     /// if it is fully committed.
@@ -71,7 +93,7 @@ impl RaftLog {
         };
         let target = self.expired_below(ages, limits, counted_from, append_age_min);
         target
-            .min(Some(self.removable_below()))
+            .min(Some(self.removable_below().min(self.held_from())))
             .filter(|target| *target > log_start)
     }
 
@@ -85,13 +107,13 @@ impl RaftLog {
         self.expired_below(ages, (bytes, ms), 0, None)
     }
 
-    /// The offset below which retention may delete the local segments within `period_ms`, or once
-    /// the log has grown by a tenth of its size limit. Performs no I/O.
+    /// The offset below which retention may delete the local segments within `period_ms` by their
+    /// age, or now by their size. Ignores holds, and performs no I/O.
     pub fn expiring_below(&self, ages: &Ages, period_ms: u64) -> i64 {
         let config = self.config();
         let by_size = config
             .retention_bytes
-            .and_then(|max| self.local_retention_target(ages, Some(max - max / 10), None));
+            .and_then(|max| self.local_retention_target(ages, Some(max), None));
         let later = Ages {
             now_ms: ages.now_ms.saturating_add_unsigned(period_ms),
             ..*ages

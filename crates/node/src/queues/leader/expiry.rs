@@ -1,9 +1,12 @@
 //! Keeps a job from waiting for its next attempt until retention has deleted it.
 
 use std::convert::Infallible;
+use std::ops::Range;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use timberline_proto::error::ApiError;
+use tokio::time::Instant;
 
 use super::partition::SharePartition;
 
@@ -11,6 +14,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Workers get a tenth of the retention time for a job's last attempts, within these bounds.
 const MARGIN_MS_MIN: u64 = 2_000;
 const MARGIN_MS_MAX: u64 = 600_000;
+/// How long retention waits for the jobs whose back-off it has ended.
+const HOLD_MAX: Duration = Duration::from_secs(30);
 
 impl SharePartition {
     /// The offset below which a job cannot wait for `delay_ms`. The result is exact from `oldest`.
@@ -55,14 +60,34 @@ impl SharePartition {
     }
 }
 
-/// Ends the back-off of jobs that are about to be deleted.
+/// Ends the back-off of jobs that are about to be deleted. A size limit can be reached at any moment, so
+/// retention stops at the first job in back-off until that has happened.
 pub(super) async fn watch_retention(share: &SharePartition) -> Infallible {
+    let hold = share.partition.log.retention_hold();
+    // The jobs below `given_up` have had their time.
+    let (mut retried, mut given_up) = (None::<(Range<i64>, Instant)>, 0);
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let Some(oldest) = share.inner.lock().delivery.first_in_backoff() else {
-            continue;
+        let oldest = {
+            let delivery = &share.inner.lock().delivery;
+            if let Some((offsets, _)) = retried.take_if(|(offsets, since)| {
+                since.elapsed() >= HOLD_MAX || !delivery.has_unfinished(offsets.clone())
+            }) {
+                given_up = offsets.end;
+            }
+            delivery.first_in_backoff()
         };
+        let held = retried
+            .as_ref()
+            .map(|(offsets, _)| offsets.start)
+            .or(oldest)
+            .map_or(i64::MAX, |offset| offset.max(given_up));
+        hold.store(held, Ordering::Release);
+        let Some(oldest) = oldest else { continue };
         let below = share.expiring_below(oldest, 0).await;
+        if held < below {
+            retried.get_or_insert((held..below, Instant::now()));
+        }
         if oldest < below {
             share.edit(|inner, _| inner.delivery.end_backoff_below(below));
         }
