@@ -296,6 +296,8 @@ pub(super) fn versions(head: &Head, features: Features) -> Vec<Bytes> {
         .collect();
     keys.sort_by_key(|entry| entry.api_key);
     let is_known = (0..=4).contains(&head.version);
+    // With a full list, franz-go would not repeat its request, which has the library's name.
+    keys.retain(|entry| is_known || entry.api_key == api_versions::API.key);
     let features = [
         (
             TRANSACTIONS,

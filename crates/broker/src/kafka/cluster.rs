@@ -16,6 +16,7 @@ use timberline_proto::v1::{
 };
 use uuid::Uuid;
 
+use super::listing::Listing;
 use super::response::HandlerResult;
 use super::{Client, Endpoint, error};
 
@@ -149,6 +150,7 @@ pub(super) async fn metadata(
         None => true,
         Some(topics) => version == 0 && topics.is_empty(),
     };
+    let listing = Listing::of(client, &request, version, wants_all);
     let wanted = request.topics.unwrap_or_default();
     // Some clients send an empty name along with the ID.
     let reference = |topic: &metadata::MetadataRequestTopic| match &topic.name {
@@ -187,9 +189,7 @@ pub(super) async fn metadata(
         }
     }
     let mut topics: Vec<_> = known.topics.iter().map(topic).collect();
-    if wants_all {
-        super::listing::hide_delay_topics(client, &mut topics, version);
-    }
+    listing.apply(client, &mut topics);
     if request.include_topic_authorized_operations {
         for entry in &mut topics {
             let name = entry.name.as_deref().unwrap_or_default();

@@ -1,15 +1,16 @@
 //! Keeps delay topics from the clients that match their patterns against the list of all topics
 //! (ADR 0072). A request that names a delay topic always finds it.
 
-use timberline_kafka::messages::metadata::MetadataResponseTopic;
+use timberline_kafka::messages::metadata::{MetadataResponseTopic, Request};
 
 use super::Client;
 
 const MIRROR_CLIENT_ID: &str = "timberline-mirror";
+const SCRIPT_CLIENT_ID: &str = "timberline-script";
 /// The libraries whose patterns skip internal topics. Most admin tools are built on them.
 const SKIPPING_INTERNAL: [&str; 2] = ["apache-kafka-java", "kgo"];
-/// kafka-go's writer looks its topics up in the full list. It reports no name, but no library that
-/// matches internal topics combines version 0 of ApiVersions with this version of Metadata.
+/// kafka-go's writer finds a topic only in the full list, and only if it is not internal. It reports no
+/// name, but combines version 0 of ApiVersions with this version of Metadata.
 const KAFKA_GO_METADATA_VERSION: i16 = 8;
 
 /// What a connection's ApiVersions request reveals about its library.
@@ -29,24 +30,39 @@ impl Library {
     }
 }
 
-/// Marks the delay topics as internal, or removes them if that may not suffice.
-pub(super) fn hide_delay_topics(
-    client: &Client,
-    topics: &mut Vec<MetadataResponseTopic>,
-    version: i16,
-) {
-    let hidden = client.session.delay_topics();
-    if hidden.is_empty() || client.name() == MIRROR_CLIENT_ID {
-        return;
+/// How a Metadata response shows delay topics.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Listing {
+    Ordinary,
+    Internal,
+    Omitted,
+}
+
+impl Listing {
+    pub(super) fn of(client: &Client, request: &Request, version: i16, wants_all: bool) -> Listing {
+        match (client.name(), client.library.get()) {
+            (MIRROR_CLIENT_ID, _) => Listing::Ordinary,
+            // franz-go also matches its patterns against the topics to which it produces.
+            (SCRIPT_CLIENT_ID, _) | (_, Some(Library::SkipsInternalTopics)) => Listing::Internal,
+            (_, Some(Library::UsesFirstApiVersions))
+                if version == KAFKA_GO_METADATA_VERSION && !request.allow_auto_topic_creation =>
+            {
+                Listing::Ordinary
+            }
+            _ if wants_all => Listing::Omitted,
+            _ => Listing::Ordinary,
+        }
     }
-    let is_listed = match client.library.get() {
-        Some(Library::SkipsInternalTopics) => true,
-        Some(Library::UsesFirstApiVersions) => version >= KAFKA_GO_METADATA_VERSION,
-        Some(Library::Other) | None => false,
-    };
-    topics.retain_mut(|topic| {
-        let is_hidden = hidden.contains(&topic.topic_id);
-        topic.is_internal |= is_hidden;
-        is_listed || !is_hidden
-    });
+
+    pub(super) fn apply(self, client: &Client, topics: &mut Vec<MetadataResponseTopic>) {
+        if self == Listing::Ordinary {
+            return;
+        }
+        let hidden = client.session.delay_topics();
+        topics.retain_mut(|topic| {
+            let is_hidden = hidden.contains(&topic.topic_id);
+            topic.is_internal |= is_hidden;
+            self == Listing::Internal || !is_hidden
+        });
+    }
 }

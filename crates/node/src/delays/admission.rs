@@ -119,6 +119,14 @@ impl Delays {
             "record {index} of the batch has the header {}, but cannot wait in `{name}`: {flaw}; write it to {source}",
             time::DELIVER_AT
         );
+        // A producer with acks=0 never sees the error, and some libraries hide its message.
+        let minute = replicas.clock.steady_ms() / 60_000;
+        if self.warned_minute.lock().replace(minute) != Some(minute) {
+            tracing::warn!(
+                reason = message,
+                "rejected a delayed record; this is logged once a minute"
+            );
+        }
         Err(Delays::rejection(message).with_detail(detail::RECORD_INDEX, index))
     }
 

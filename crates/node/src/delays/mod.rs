@@ -44,6 +44,8 @@ pub(crate) struct Delays {
     schedulers: Mutex<HashMap<ReplicaId, Arc<Scheduler>>>,
     delivered_records: AtomicU64,
     jumps: Mutex<Jumps>,
+    /// The last minute of the monotonic clock in which a rejection was logged.
+    warned_minute: Mutex<Option<i64>>,
 }
 
 /// A replica that has a task.
@@ -81,6 +83,7 @@ impl Delays {
             schedulers: Mutex::default(),
             delivered_records: AtomicU64::new(0),
             jumps: Mutex::default(),
+            warned_minute: Mutex::default(),
         })
     }
 

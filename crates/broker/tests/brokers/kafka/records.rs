@@ -308,6 +308,7 @@ async fn a_future_version_gets_the_supported_versions() {
         .find(|entry| entry.api_key == 18)
         .unwrap();
     assert!(own.max_version >= 4);
+    assert_eq!(response.api_keys.len(), 1);
     let again = api_versions::Request::default();
     assert_eq!(kafka.call(&again, own.max_version).await.error_code, 0);
 }

@@ -144,7 +144,7 @@ async fn reminders_keep_their_order_after_their_segments_are_deleted() {
 }
 
 #[apply(scenario!)]
-async fn a_delay_topic_is_listed_as_internal_or_not_at_all() {
+async fn a_delay_topic_is_listed_as_each_library_needs() {
     let cluster = Cluster::start(1).await;
     cluster.topic("t", 1, 1).await;
     connect(&cluster)
@@ -153,12 +153,12 @@ async fn a_delay_topic_is_listed_as_internal_or_not_at_all() {
         .enable_delays("t", None)
         .await
         .unwrap();
-    for (software, versions, is_listed) in [
-        ("apache-kafka-java", [4, 12], true),
-        ("librdkafka", [3, 12], false),
-        ("kafkajs", [2, 6], false),
-        ("kafka-go", [0, 8], true),
-        ("ruby-kafka", [0, 1], false),
+    for (software, versions, is_internal) in [
+        ("apache-kafka-java", [4, 12], Some(true)),
+        ("librdkafka", [3, 12], None),
+        ("kafkajs", [2, 6], None),
+        ("kafka-go", [0, 8], Some(false)),
+        ("ruby-kafka", [0, 1], None),
     ] {
         let mut client = kafka::Client::connect(cluster.at(1).broker().kafka_addr().unwrap()).await;
         let hello = api_versions::Request {
@@ -170,6 +170,7 @@ async fn a_delay_topic_is_listed_as_internal_or_not_at_all() {
             .call(
                 &metadata::Request {
                     topics: None,
+                    allow_auto_topic_creation: false,
                     ..Default::default()
                 },
                 versions[1],
@@ -181,9 +182,13 @@ async fn a_delay_topic_is_listed_as_internal_or_not_at_all() {
             .find(|topic| topic.name.as_deref() == Some("t-delayed"));
         assert_eq!(
             listed.map(|topic| topic.is_internal),
-            is_listed.then_some(true),
+            is_internal,
             "{software}"
         );
-        assert_eq!(client.topic("t-delayed").await.partitions.len(), 1);
+        let named = client.topic("t-delayed").await;
+        assert_eq!(
+            (named.partitions.len(), named.is_internal),
+            (1, is_internal == Some(true))
+        );
     }
 }
