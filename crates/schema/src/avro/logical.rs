@@ -80,9 +80,13 @@ impl Logical {
         let unit_ns = i128::from(unit_ns);
         let time = match unit_ns {
             DAY_NS => DateTime::parse_from_rfc3339(&format!("{text}T00:00:00Z")),
-            _ => DateTime::parse_from_rfc3339(text),
+            // PostgreSQL and Java also write offsets as +01 and +0100.
+            _ => DateTime::parse_from_rfc3339(text).or_else(|_| {
+                DateTime::parse_from_str(&text.replacen(' ', "T", 1), "%Y-%m-%dT%H:%M:%S%.f%#z")
+            }),
         };
-        let time = time.ok()?;
+        // The second format would also accept a year of two digits.
+        let time = time.ok().filter(|_| text.find('-') == Some(4))?;
         let ns =
             i128::from(time.timestamp()) * SECOND_NS + i128::from(time.timestamp_subsec_nanos());
         i64::try_from(ns / unit_ns)

@@ -112,6 +112,13 @@ impl Writer<'_> {
                     && !self.is_in_default
                     && let Some(example) = logical.show_time(0)
                 {
+                    if text
+                        .is_some_and(|text| Logical::Time { unit_ns: 1 }.parse_time(text).is_some())
+                    {
+                        fail!(
+                            "the time is more precise than its type; shorten it to the form {example}"
+                        );
+                    }
                     fail!("expected a number, or a time in the form {example}");
                 }
                 let fits =

@@ -31,7 +31,7 @@ fn encoding_never_drops_or_rounds_a_value() {
     for (from, to, part) in [
         ("-0.05", "-0.055", "/price: expected a decimal"),
         ("-0.05", "12345678", "/price"),
-        (".678Z", ".6789Z", "/at"),
+        (".678Z", ".6789Z", "/at: the time is more precise"),
         (".678Z", ".678+01:0Z", "/at"),
         (".678Z", "Z+01Z", "/at"),
         ("next", "nxet", "no field `nxet`"),
