@@ -29,7 +29,7 @@ const CLIENT: &str = "client";
 pub(crate) enum Existing {
     /// Fail without writing anything.
     Reject,
-    /// Create only missing certificates.
+    /// Create only missing certificates, and add missing hosts to the broker's.
     Keep,
     /// Regenerate existing certificates.
     Replace,
@@ -142,6 +142,25 @@ impl CertificateSpec<'_> {
         Ok(names)
     }
 
+    /// All hosts for a kept broker certificate, if it must be issued again for a new one.
+    fn extended_hosts(&self) -> Result<Option<Vec<String>>, Failure> {
+        if self.existing != Existing::Keep || self.hosts.is_empty() || !self.has(BROKER) {
+            return Ok(None);
+        }
+        let mut hosts = timberline_tls::certified_hosts(&self.dir.join(format!("{BROKER}.pem")))
+            .map_err(failed)?;
+        let count = hosts.len();
+        for host in self.hosts {
+            let host = host
+                .parse::<std::net::IpAddr>()
+                .map_or(host.clone(), |address| address.to_string());
+            if !hosts.contains(&host) {
+                hosts.push(host);
+            }
+        }
+        Ok((hosts.len() > count).then_some(hosts))
+    }
+
     /// Loads or creates the CA. Previously signed certificates remain valid.
     fn issuer(&self, output: &mut String) -> Result<Issuer<'static, KeyPair>, Failure> {
         let dir = self.ca.unwrap_or(self.dir);
@@ -202,7 +221,7 @@ pub(crate) fn generate(wanted: &CertificateSpec<'_>) -> Result<String, Failure> 
         fs::create_dir_all(dir).map_err(|error| failed(format!("{}: {error}", dir.display())))?;
     }
     let mut output = String::new();
-    let names = wanted.names()?;
+    let (names, extended) = (wanted.names()?, wanted.extended_hosts()?);
     if let Some(host) = wanted.hosts.iter().find(|host| !is_host(host)) {
         let message =
             format!("`{host}` is not a valid host name or address; do not include a port");
@@ -234,11 +253,11 @@ pub(crate) fn generate(wanted: &CertificateSpec<'_>) -> Result<String, Failure> 
     let issuer = wanted.issuer(&mut output)?;
     wanted.separate_ca(&mut output)?;
     let usual = HOSTS.map(str::to_owned);
-    let hosts = match wanted.hosts {
+    let hosts = match extended.as_deref().unwrap_or(wanted.hosts) {
         [] => &usual,
         hosts => hosts,
     };
-    for name in names {
+    for name in names.into_iter().chain(extended.as_ref().map(|_| BROKER)) {
         let hosts = if name == BROKER { hosts } else { &[] };
         let mut params = params(name, YEARS);
         let names = CertificateParams::new(hosts)
@@ -290,6 +309,27 @@ mod tests {
         let mut names: Vec<String> = names.collect();
         names.sort();
         names
+    }
+
+    #[test]
+    fn a_kept_broker_certificate_gains_new_hosts() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = |hosts: &[&str]| {
+            generate(&CertificateSpec {
+                dir: dir.path(),
+                ca: None,
+                hosts: &Vec::from_iter(hosts.iter().map(|&host| host.to_owned())),
+                clients: &["admin".to_owned()],
+                existing: Existing::Keep,
+            })
+            .unwrap();
+            ["ca.pem", "admin.pem", "broker.pem"].map(|name| read(&dir.path().join(name)).unwrap())
+        };
+        let first = files(&["a", "0::1"]);
+        assert_eq!(files(&["0::1"]), first);
+        assert_eq!(files(&["b", "192.0.2.1"])[..2], first[..2]);
+        let hosts = timberline_tls::certified_hosts(&dir.path().join("broker.pem")).unwrap();
+        assert_eq!(hosts, ["a", "::1", "b", "192.0.2.1"]);
     }
 
     #[test]

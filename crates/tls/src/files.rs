@@ -1,5 +1,6 @@
 //! PEM files.
 
+use std::net::IpAddr;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::time::SystemTime;
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use x509_parser::extensions::GeneralName;
 
 use crate::Error;
 
@@ -141,6 +143,33 @@ pub(crate) fn issuer_validity_s(
         .filter_map(validity_s)
         .chain(root)
         .min_by_key(|valid| valid.end)
+}
+
+/// The host names and addresses for which the first certificate in a file is valid.
+///
+/// # Errors
+/// The file cannot be read, or has no certificate.
+pub fn certified_hosts(file: &Path) -> Result<Vec<String>, Error> {
+    let chain = certificates(file)?;
+    let parsed = chain
+        .first()
+        .and_then(|first| x509_parser::parse_x509_certificate(first).ok());
+    let names = parsed
+        .as_ref()
+        .and_then(|(_, parsed)| parsed.subject_alternative_name().ok()?);
+    let text = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(&[a, b, c, d]) => Some(IpAddr::from([a, b, c, d]).to_string()),
+        GeneralName::IPAddress(bytes) => {
+            Some(IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_string())
+        }
+        _ => None,
+    };
+    Ok(names
+        .iter()
+        .flat_map(|names| &names.value.general_names)
+        .filter_map(text)
+        .collect())
 }
 
 /// The identity in a certificate.

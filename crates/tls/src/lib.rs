@@ -24,6 +24,7 @@ pub use crate::explain::{HandshakeError, TLS_ABSENT, TLS_FAILED, TLS_ONLY};
 pub use broker::{BrokerFiles, BrokerTls, ClientAuth, Purpose};
 pub use client::ClientTls;
 pub use dial::{dial, dial_prepared, is_this_host, resolve};
+pub use files::certified_hosts;
 pub use incoming::{Accepts, Incoming, PeerCertificate, asks_for_tls};
 pub use outgoing::Outgoing;
 
