@@ -52,7 +52,10 @@ use tokio::time::Instant;
 pub use error::Error;
 pub use options::Options;
 pub use plan::Plan;
-pub use source::{Access, Connection as KafkaConnection, Login, Token, TokenSource};
+pub use source::{
+    Access, Connection as KafkaConnection, DecodedBatch, Login, Token, TokenSource,
+    committed as committed_batches,
+};
 pub use verify::Verification;
 
 use partition::{BUFFER_BYTES, CODEC, Halt, Partition, Target};

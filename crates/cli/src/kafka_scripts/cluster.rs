@@ -21,6 +21,13 @@ pub(super) async fn open(address: &str) -> Result<KafkaConnection, Error> {
     KafkaConnection::open_as("timberline-script", address, None).await
 }
 
+pub(super) fn address(host: &str, port: i32) -> String {
+    match host.contains(':') {
+        true => format!("[{host}]:{port}"),
+        false => format!("{host}:{port}"),
+    }
+}
+
 /// Describes an error in a response.
 pub(super) fn check(code: i16, message: Option<&str>) -> Result<(), Failure> {
     let name = Code::ALL.iter().find(|known| known.number() == code);

@@ -1,4 +1,4 @@
-//! Replacements for the scripts of Kafka that containers use for health checks and to set up topics.
+//! Replacements for the scripts of Kafka that containers use for health checks, set-up and trials.
 //! The binary acts as one of them if a link gives it that name. See `docs/kafka-image.md`.
 //!
 //! Options, results and the exit status 1 for a failure follow Kafka's, because callers depend on
@@ -6,6 +6,15 @@
 
 mod cluster;
 mod configs;
+mod consumer;
+mod formatter;
+mod groups;
+mod member;
+mod offsets;
+mod producer;
+mod properties;
+mod reset;
+mod routing;
 mod topics;
 
 use std::fmt::Write;
@@ -29,6 +38,9 @@ const UNSUPPORTED: &str = "This is Timberline's replacement for the script, with
 enum Script {
     KafkaTopics(topics::TopicsArgs),
     KafkaConfigs(configs::ConfigsArgs),
+    KafkaConsoleProducer(producer::ProducerArgs),
+    KafkaConsoleConsumer(consumer::ConsumerArgs),
+    KafkaConsumerGroups(groups::GroupsArgs),
     /// List the APIs that each broker supports.
     KafkaBrokerApiVersions(Bootstrap),
     /// Describe the cluster.
@@ -64,7 +76,7 @@ enum CubCommand {
 #[derive(Debug, Args)]
 struct Bootstrap {
     /// Addresses of Kafka listeners that need neither TLS nor a login.
-    #[arg(short, long, value_name = "HOST:PORT,…")]
+    #[arg(short, long, alias = "broker-list", value_name = "HOST:PORT,…")]
     bootstrap_server: String,
 }
 
@@ -96,6 +108,9 @@ impl Script {
         let output = match self {
             Script::KafkaTopics(args) => topics::run(&args).await?,
             Script::KafkaConfigs(args) => configs::run(&args).await?,
+            Script::KafkaConsoleProducer(args) => return Box::pin(producer::run(&args)).await,
+            Script::KafkaConsoleConsumer(args) => return Box::pin(consumer::run(&args)).await,
+            Script::KafkaConsumerGroups(args) => return Box::pin(groups::run(&args)).await,
             Script::KafkaBrokerApiVersions(bootstrap) => versions(&bootstrap).await?,
             Script::KafkaCluster(ClusterCommand::ClusterId(bootstrap)) => {
                 let id = bootstrap.connect().await?.description.cluster_id;
@@ -119,10 +134,7 @@ impl Script {
 async fn versions(bootstrap: &Bootstrap) -> Result<String, Failure> {
     let (mut text, mut has_responded) = (String::new(), false);
     for broker in bootstrap.connect().await?.description.brokers {
-        let address = match broker.host.contains(':') {
-            true => format!("[{}]:{}", broker.host, broker.port),
-            false => format!("{}:{}", broker.host, broker.port),
-        };
+        let address = cluster::address(&broker.host, broker.port);
         let (id, rack) = (broker.broker_id, broker.rack.as_deref().unwrap_or("null"));
         let _ = write!(
             text,

@@ -8,10 +8,14 @@ use crate::trio::Trio;
 
 /// Runs a command line whose first word is the name of a script.
 fn script(line: &str, address: &str) -> CommandOutput {
+    script_with_input(line, address, "")
+}
+
+fn script_with_input(line: &str, address: &str, input: &str) -> CommandOutput {
     let (mut words, mut command) = (line.split(' '), binary());
     command.arg0(format!("/opt/kafka/bin/{}", words.next().unwrap()));
     command.args(words).args(["--bootstrap-server", address]);
-    run(command, b"")
+    run(command, input.as_bytes())
 }
 
 fn free_address() -> String {
@@ -106,4 +110,48 @@ fn invalid_named_listeners_are_rejected() {
     ] {
         run_without_broker(["server", "--set", &format!("kafka.{setting}")]).fails(2, &[expected]);
     }
+}
+
+/// `tests/kafka/reference/record_console.py` has recorded the transcript with Kafka 4.3.1.
+#[test]
+fn the_console_scripts_print_what_kafkas_do() {
+    let address = free_address();
+    let _broker = Broker::start_with(&[
+        "--kafka-listen",
+        &address,
+        "--set",
+        "kafka.auto_create_topics=true",
+    ]);
+    // The wording of errors and warnings differs.
+    let results = |text: &str| {
+        let lines = text.trim_start().lines().map(str::trim_end);
+        let lines = lines.filter(|line| {
+            !["Error: ", "Warn: ", "* "]
+                .iter()
+                .any(|start| line.starts_with(start))
+        });
+        Vec::from_iter(lines).join("\n").trim_start().to_owned()
+    };
+    for step in include_str!("../fixtures/kafka-console.txt")
+        .split("$ ")
+        .skip(1)
+    {
+        let (line, expected) = step.split_once('\n').unwrap();
+        let (line, input) = line.split_once(" < ").unwrap_or((line, ""));
+        let input: String = serde_json::from_str(&format!("\"{input}\"")).unwrap();
+        let output = script_with_input(line, &address, &input);
+        match expected.strip_suffix("status 0\n") {
+            Some(expected) => assert_eq!(
+                (output.code, results(&output.out)),
+                (0, results(expected)),
+                "{line}"
+            ),
+            None => drop(output.fails(1, &[])),
+        }
+    }
+    script(
+        "kafka-console-producer --topic a --producer-property security.protocol=SSL",
+        &address,
+    )
+    .fails(1, &["security.protocol is not supported"]);
 }

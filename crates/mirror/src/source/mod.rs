@@ -24,7 +24,7 @@ use crate::Error;
 
 pub use connection::Connection;
 pub use login::{Access, Login};
-pub(crate) use records::{DecodedBatch, committed};
+pub use records::{DecodedBatch, committed};
 pub use token::{Token, TokenSource};
 
 /// Supported API versions. Some managed services offer only those of Kafka 1.

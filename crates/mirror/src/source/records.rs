@@ -17,15 +17,18 @@ const LAST_DELTA_AT: usize = 23;
 const DELTA_MAX: i64 = 10_000_000;
 
 /// The records of one batch and the offset range that it covers.
-pub(crate) struct DecodedBatch {
-    pub(crate) first_offset: i64,
-    pub(crate) next_offset: i64,
+#[non_exhaustive]
+pub struct DecodedBatch {
+    /// The batch's base offset.
+    pub first_offset: i64,
+    /// The offset after the batch.
+    pub next_offset: i64,
     /// The records, or the decoding error.
-    pub(crate) records: Result<Vec<Record>, String>,
+    pub records: Result<Vec<Record>, String>,
 }
 
 /// Returns the committed records of one partition, in order.
-pub(crate) fn committed(mut data: PartitionData) -> Vec<DecodedBatch> {
+pub fn committed(mut data: PartitionData) -> Vec<DecodedBatch> {
     let mut aborted = data.aborted_transactions.take().unwrap_or_default();
     aborted.sort_by_key(|transaction| std::cmp::Reverse(transaction.first_offset));
     let mut aborting = HashSet::new();
