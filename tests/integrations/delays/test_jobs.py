@@ -114,4 +114,26 @@ def test_a_size_limit_ends_a_back_off_only_when_it_is_reached_and_waits_for_the_
     time.sleep(3)
     [job] = receive(20_000)
     assert (job["offset"], job["attempt"]) == (0, 2)
-    wait_for("retention", lambda: cluster.partitions("t")[0]["log_start_offset"] > 0, 60)
+    wait_for("retention", lambda: cluster.partitions("t")[0]["log_start_offset"] > 0)
+
+
+def test_retention_waits_while_a_slow_worker_finishes_postponed_jobs(start):
+    cluster = start(1, FAST_CLEANUP)
+    cluster.create_topic("t", 1, {"retention.bytes": 1 << 20})
+    cluster.api("PUT /queues/t", {"backoff": ["1h"]})
+    cluster.post("t", *[{"value": "job"}] * 20)
+
+    def work(action, seconds):
+        for offset in range(20):
+            [job] = cluster.api("POST /queues/t/receive", {"max_records": 1, "wait_ms": 20_000})["records"]
+            assert job["offset"] == offset
+            time.sleep(seconds)
+            cluster.api("POST /queues/t/acknowledge", {"records": [{"receipt": job["receipt"], "action": action}]})
+
+    work("release", 0)
+    time.sleep(2)
+    for _ in range(5):
+        cluster.post("t", {"value": "x" * 950_000})
+    time.sleep(3)
+    work("accept", 2)
+    assert "retried early" in cluster.log(1).read_text()

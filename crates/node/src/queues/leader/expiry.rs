@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use timberline_proto::error::ApiError;
+use timberline_state::queues::delivery::Delivery;
 use tokio::time::Instant;
 
 use super::partition::SharePartition;
@@ -14,8 +15,40 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Workers get a tenth of the retention time for a job's last attempts, within these bounds.
 const MARGIN_MS_MIN: u64 = 2_000;
 const MARGIN_MS_MAX: u64 = 600_000;
-/// How long retention waits for the jobs whose back-off it has ended.
-const HOLD_MAX: Duration = Duration::from_secs(30);
+/// How long retention waits for the jobs whose back-off it has ended: while no worker processes them, and in total.
+const HOLD_IDLE_MAX: Duration = Duration::from_secs(30);
+const HOLD_MAX: Duration = Duration::from_secs(600);
+
+/// The jobs that retention waits for.
+struct Retried {
+    offsets: Range<i64>,
+    unfinished: i64,
+    since: Instant,
+    active_at: Instant,
+}
+
+impl Retried {
+    fn new(offsets: Range<i64>) -> Retried {
+        Retried {
+            offsets,
+            unfinished: i64::MAX,
+            since: Instant::now(),
+            active_at: Instant::now(),
+        }
+    }
+
+    /// Records the workers' progress, and returns whether the wait is over.
+    fn update(&mut self, delivery: &Delivery) -> bool {
+        let unfinished = delivery.count_unfinished(self.offsets.clone());
+        if unfinished < self.unfinished || delivery.has_locked(self.offsets.clone()) {
+            self.active_at = Instant::now();
+        }
+        self.unfinished = unfinished;
+        unfinished == 0
+            || self.active_at.elapsed() >= HOLD_IDLE_MAX
+            || self.since.elapsed() >= HOLD_MAX
+    }
+}
 
 impl SharePartition {
     /// The offset below which a job cannot wait for `delay_ms`. The result is exact from `oldest`.
@@ -65,30 +98,35 @@ impl SharePartition {
 pub(super) async fn watch_retention(share: &SharePartition) -> Infallible {
     let hold = share.partition.log.retention_hold();
     // The jobs below `given_up` have had their time.
-    let (mut retried, mut given_up) = (None::<(Range<i64>, Instant)>, 0);
+    let (mut retried, mut given_up) = (None::<Retried>, 0);
     loop {
         tokio::time::sleep(INTERVAL).await;
         let oldest = {
             let delivery = &share.inner.lock().delivery;
-            if let Some((offsets, _)) = retried.take_if(|(offsets, since)| {
-                since.elapsed() >= HOLD_MAX || !delivery.has_unfinished(offsets.clone())
-            }) {
-                given_up = offsets.end;
+            if let Some(jobs) = retried.take_if(|jobs| jobs.update(delivery)) {
+                given_up = jobs.offsets.end;
             }
             delivery.first_in_backoff()
         };
         let held = retried
             .as_ref()
-            .map(|(offsets, _)| offsets.start)
+            .map(|jobs| jobs.offsets.start)
             .or(oldest)
             .map_or(i64::MAX, |offset| offset.max(given_up));
         hold.store(held, Ordering::Release);
         let Some(oldest) = oldest else { continue };
         let below = share.expiring_below(oldest, 0).await;
-        if held < below {
-            retried.get_or_insert((held..below, Instant::now()));
-        }
         if oldest < below {
+            if let Some(jobs) = &mut retried {
+                jobs.offsets.end = jobs.offsets.end.max(below);
+            } else if held < below {
+                retried = Some(Retried::new(held..below));
+                tracing::warn!(
+                    group = &*share.group,
+                    topic = share.topic.name,
+                    "jobs are retried early because retention is about to delete them; raise retention.ms or retention.bytes"
+                );
+            }
             share.edit(|inner, _| inner.delivery.end_backoff_below(below));
         }
     }

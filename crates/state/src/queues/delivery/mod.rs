@@ -207,6 +207,18 @@ impl Delivery {
         range.end > self.end || self.unfinished.within(range).next().is_some()
     }
 
+    /// The number of unfinished offsets in the range, including unread ones.
+    pub fn count_unfinished(&self, range: Range<i64>) -> i64 {
+        let unread = (range.end - range.start.max(self.end)).max(0);
+        let runs = self.unfinished.within(range);
+        unread + runs.map(|(run, _)| run.end - run.start).sum::<i64>()
+    }
+
+    /// Whether a worker has a record in the range.
+    pub fn has_locked(&self, range: Range<i64>) -> bool {
+        self.locks.within(range).next().is_some()
+    }
+
     /// The first record at or after `from` that can be delivered.
     pub fn next_ready(&self, from: i64) -> Option<i64> {
         self.ready.next(from.max(self.ready.floor)..ALL.end)
