@@ -14,6 +14,8 @@ RUN ["bash", "/opt/timberline/install"]
 USER 1000:1000
 ENV PATH=$PATH:/opt/kafka/bin
 ENV TIMBERLINE_KAFKA_ENVIRONMENT=true
+# Compose keeps this volume when it recreates the container. At one of Kafka's paths, it would hide a service's own volume.
+VOLUME /var/lib/timberline-default
 EXPOSE 9092
 HEALTHCHECK --interval=5s --timeout=3s --start-period=60s CMD ["/timberline", "probe", "readyz"]
 # As in Kafka's images, a service's `command` replaces the broker.

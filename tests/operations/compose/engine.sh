@@ -100,3 +100,20 @@ else
     [ "$size" -le $IMAGE_BYTES_MAX ] || fail "the image has $size bytes, more than $IMAGE_BYTES_MAX"
     echo "image: $((size >> 10)) KiB"
 fi
+
+# Builds timberline:kafka-test on a base of this host's Bash and BusyBox.
+build_kafka_image() {
+    local busybox program
+    busybox=$(command -v busybox) || unable "there is no busybox"
+    mkdir -p "$work/base/bin" "$work/base/usr/bin" "$work/base/usr/local/bin"
+    cp "$busybox" "$work/base/bin"
+    cp "$BASH" "$work/base/usr/local/bin/bash"
+    for program in "$busybox" "$BASH"; do add_libraries "$program" "$work/base"; done
+    [ ! -d "$work/context/libraries" ] || cp -r "$work/context/libraries/." "$work/base"
+    for program in $("$busybox" --list); do ln -s busybox "$work/base/bin/$program" 2>/dev/null || true; done
+    ln -s /bin/env "$work/base/usr/bin/env"
+    printf 'FROM scratch\nCOPY . /\nENV PATH=/usr/local/bin:/usr/bin:/bin\n' >"$work/base.Dockerfile"
+    build base:test "$work/base.Dockerfile" "$work/base"
+    DOCKER_BUILDKIT=0 $docker build -q -t timberline:kafka-test --build-arg BASE_IMAGE=base:test --build-arg TIMBERLINE_IMAGE=timberline:test \
+        deploy/docker/kafka >/dev/null
+}
