@@ -38,7 +38,7 @@ pub(crate) struct GenerateArgs {
     #[arg(short, long, value_name = "DIR")]
     output: Option<PathBuf>,
 
-    /// Generate only the certificates that do not exist yet.
+    /// Generate only the certificates that do not exist yet, and the broker's if it lacks a host.
     #[arg(long, requires = "output", conflicts_with = "force")]
     missing: bool,
 
@@ -121,10 +121,15 @@ const KUBERNETES: &[EmbeddedFile] = files![
     "kubernetes/timberline/Chart.yaml",
     "kubernetes/timberline/files/timberline.rules.yml",
     "kubernetes/timberline/templates/NOTES.txt",
+    "kubernetes/timberline/templates/_certificates.tpl",
+    "kubernetes/timberline/templates/_changes.tpl",
+    "kubernetes/timberline/templates/_external.tpl",
     "kubernetes/timberline/templates/_names.tpl",
+    "kubernetes/timberline/templates/_racks.tpl",
     "kubernetes/timberline/templates/_settings.tpl",
     "kubernetes/timberline/templates/_tier.tpl",
     "kubernetes/timberline/templates/certificates.yaml",
+    "kubernetes/timberline/templates/external.yaml",
     "kubernetes/timberline/templates/monitoring.yaml",
     "kubernetes/timberline/templates/poddisruptionbudget.yaml",
     "kubernetes/timberline/templates/serviceaccount.yaml",

@@ -1,4 +1,7 @@
-# Number of brokers. Use at least three, with the same number in each zone.
+# For the `condition` of a parent chart. If false, nothing is installed.
+enabled: true
+
+# Number of brokers. Use at least three, with the same number in each zone. Remove a broker before you lower it (docs/kubernetes.md).
 replicas: 3
 
 # Number of brokers that bootstrap the cluster: 1, 3 or 5, at most `replicas`. Never change it after installation.
@@ -12,14 +15,19 @@ image:
   pullSecrets: []
 
 rack:
+  # With false, all brokers share one rack, and the nodes need no zones. `auto` is true if the pods get the label below: from Kubernetes 1.35,
+  # with another label, or with anyVersion. It does not turn racks on for a release that runs without them.
+  enabled: auto
   # Pod label that holds the rack name. Kubernetes 1.35 and later copy the default label from the node.
+  # With kubernetes.io/hostname, each node is a rack, in any version and without zones.
   label: topology.kubernetes.io/zone
   # Node label used to spread pods. Rack sizes differ by at most one.
   topologyKey: topology.kubernetes.io/zone
-  # Allow Kubernetes before 1.35. You must then set the pod label yourself; a broker cannot start without it.
+  # Set this if another component labels the pods before Kubernetes 1.35. A broker cannot start without the label.
   anyVersion: false
 
 storage:
+  # To grow the volumes of a release, expand its claims first. The upgrade prints the commands (docs/kubernetes.md).
   size: 100Gi
   # Empty selects the default storage class. The class must use WaitForFirstConsumer binding.
   storageClass: ""
@@ -42,8 +50,33 @@ security:
   #   kubectl -n logs create secret generic log-timberline-certificates --from-file=certificates
   # Also set monitoring.secret to the name of this Secret.
   secret: ""
-  # Additional host names for the broker certificate.
+  # Additional host names and IPv4 addresses for the broker certificate. Those of `external` are added automatically.
   hosts: []
+  # Secrets with tls.crt, tls.key and ca.crt, as cert-manager writes them, instead of `secret` (docs/kubernetes.md).
+  certManager:
+    brokerSecret: ""
+    # With the common names `admin` and `prometheus`. The second is needed only for `monitoring`.
+    adminSecret: ""
+    prometheusSecret: ""
+
+# A Service for each broker, for Kafka clients outside Kubernetes. No other port is published.
+external:
+  enabled: false
+  # LoadBalancer or NodePort.
+  type: LoadBalancer
+  # The host that each broker advertises: a pattern such as kafka-{id}.example.com, or a list in the order of the brokers.
+  # Without either, a node port advertises its node's address, and a load balancer accepts no clients yet.
+  host: ""
+  hosts: []
+  # The port of every load balancer, or else the node port of broker 1. The other brokers have the following node ports.
+  port: 9094
+  firstNodePort: 30091
+  # In the values, {id} and {host} stand for those of the broker.
+  annotations: {}
+  loadBalancerSourceRanges: []
+  externalTrafficPolicy: Cluster
+  # Allow this without `security.enabled`. Anyone who reaches the addresses then has full access.
+  insecure: false
 
 # The schema registry's REST API, on port 8081 of the clients' service (docs/schema-registry.md).
 registry:
@@ -108,8 +141,11 @@ podDisruptionBudget:
   enabled: true
 
 # Bootstrap Service that selects ready brokers. Clients then connect to leaders by their individual DNS names.
+# It includes the console's port, so use `external` instead of another type.
 service:
   type: ClusterIP
+  labels: {}
+  annotations: {}
 
 # Prometheus Operator resources. The operator's CRDs must be installed.
 monitoring:
@@ -125,7 +161,12 @@ monitoring:
   # Install the alerts as a PrometheusRule.
   rules: true
 
+# For all objects, including the pods.
+commonLabels: {}
+commonAnnotations: {}
+podLabels: {}
 podAnnotations: {}
+affinity: {}
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""

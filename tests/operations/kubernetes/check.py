@@ -337,10 +337,10 @@ def refusals():
         done = helm(value)
         check(f"{value} is refused", done.returncode != 0)
         check(f"{value}: the refusal names `{part}`: {done.stderr}", part in done.stderr)
-    done = helm(version="1.34.0")
+    done = helm('rack={"enabled": true}', version="1.34.0")
     check("a Kubernetes that sets no zone", done.returncode != 0 and "label the pods yourself" in done.stderr)
     check("unless it is known", helm('rack={"anyVersion": true}', version="1.34.0").returncode == 0)
-    check("no ordinals", helm('rack={"anyVersion": true}', version="1.30.0").returncode != 0)
+    check("an unsupported version", helm('rack={"anyVersion": true}', version="1.29.0").returncode != 0)
 
 
 def schema():

@@ -13,63 +13,9 @@
 {{ include "timberline.headless" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
 
-{{- define "timberline.secretName" -}}
-{{ .Values.security.secret | default (printf "%s-certificates" (include "timberline.name" .)) }}
-{{- end -}}
-
-{{/*
-Where the certificates come from. `given`: from a Secret that is not the chart's. `kept`: from the one that the chart made before. `made`: the chart makes them
-now. Rendered without a cluster (`helm template`, Argo CD, Flux's kustomize) nothing tells whether there are some, and new ones each time
-would lock everybody out: then it is `given`, too. In a cluster every namespace has the ConfigMap.
-*/}}
-{{- define "timberline.certificates" -}}
-{{- if and .Values.security.enabled (not .Values.security.secret) -}}
-{{- if lookup "v1" "Secret" .Release.Namespace (include "timberline.secretName" .) -}}kept
-{{- else if or (lookup "v1" "ConfigMap" .Release.Namespace "kube-root-ca.crt") (lookup "v1" "Namespace" "" "default") -}}made
-{{- else -}}given
-{{- end -}}
-{{- else if .Values.security.enabled -}}given
-{{- end -}}
-{{- end -}}
-
-{{/* The head of the Secret. What clients trust outlives the release. */}}
-{{- define "timberline.secret" -}}
-apiVersion: v1
-kind: Secret
-metadata:
-  name: {{ include "timberline.secretName" . }}
-  labels: {{- include "timberline.labels" . | nindent 4 }}
-  annotations:
-    helm.sh/resource-policy: keep
-type: Opaque
-{{- end -}}
-
-{{/* The Secret by which Prometheus logs in; empty: it does not. Secrets of older releases have no certificate for it. */}}
-{{- define "timberline.scraper" -}}
-{{- $source := include "timberline.certificates" . -}}
-{{- if .Values.monitoring.secret -}}{{ .Values.monitoring.secret }}
-{{- else if eq $source "made" -}}{{ include "timberline.secretName" . }}
-{{- else if eq $source "kept" -}}
-{{- $known := lookup "v1" "Secret" .Release.Namespace (include "timberline.secretName" .) -}}
-{{- if hasKey $known.data "prometheus.pem" }}{{ include "timberline.secretName" . }}{{ end -}}
-{{- end -}}
-{{- end -}}
-
-{{/* How Prometheus comes to a broker. */}}
-{{- define "timberline.scrape" -}}
-{{- with include "timberline.scraper" . -}}
-scheme: https
-tlsConfig:
-  serverName: {{ include "timberline.name" $ }}.{{ $.Release.Namespace }}.svc
-  ca: {secret: {name: {{ . }}, key: ca.pem}}
-  cert: {secret: {name: {{ . }}, key: prometheus.pem}}
-  keySecret: {name: {{ . }}, key: prometheus.key}
-{{- end -}}
-{{- end -}}
-
 {{- define "timberline.selector" -}}
 app.kubernetes.io/name: timberline
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
 {{- define "timberline.labels" -}}
@@ -78,6 +24,18 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end -}}
+
+{{/* An object's labels and annotations, from a list of the root, its labels and its annotations. The chart's own labels take precedence. */}}
+{{- define "timberline.metadata" -}}
+{{- $root := first . -}}
+labels: {{- merge (include "timberline.labels" $root | fromYaml) (index . 1 | default dict) ($root.Values.commonLabels | default dict) | toYaml | nindent 2 }}
+{{- with merge (dict) (index . 2 | default dict) ($root.Values.commonAnnotations | default dict) }}
+annotations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{/* Not empty unless `enabled` is false. With --reuse-values, it can be absent, like every value that chart 0.1 lacks. */}}
+{{- define "timberline.enabled" -}}{{ if ne (toString .Values.enabled) "false" }}true{{ end }}{{- end -}}
 
 {{/* Seconds of a span such as 60s, 2m or 500ms (rounded up). */}}
 {{- define "timberline.seconds" -}}
@@ -95,8 +53,5 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- $needed := add (include "timberline.seconds" .Values.rollGate.wait | int) (include "timberline.seconds" .Values.drainTimeout | int) 5 -}}
 {{- if gt (int $needed) (int .Values.terminationGracePeriodSeconds) -}}
 {{- fail (printf "rollGate.wait and drainTimeout need %d s, terminationGracePeriodSeconds gives %d" (int $needed) (int .Values.terminationGracePeriodSeconds)) -}}
-{{- end -}}
-{{- if and (eq .Values.rack.label "topology.kubernetes.io/zone") (not .Values.rack.anyVersion) (semverCompare "<1.35.0-0" .Capabilities.KubeVersion.Version) -}}
-{{- fail (printf "Kubernetes %s does not copy topology.kubernetes.io/zone from nodes to pods (1.35 does): label the pods yourself, name that label as rack.label, or set rack.anyVersion" .Capabilities.KubeVersion.Version) -}}
 {{- end -}}
 {{- end -}}

@@ -9,7 +9,7 @@
 - name: POD_NAME
   valueFrom: {fieldRef: {fieldPath: metadata.name}}
 - name: RACK
-  valueFrom: {fieldRef: {fieldPath: "metadata.labels['{{ .Values.rack.label }}']"}}
+  {{ include "timberline.rackValue" . }}
 - name: TIMBERLINE_BROKER__ID
   valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
 - {name: TIMBERLINE_STORAGE__DATA_DIR, value: /data/broker}
@@ -27,6 +27,15 @@
 - {name: TIMBERLINE_LISTEN__GRPC_ADVERTISE, value: "$(POD_NAME).{{ $domain }}:7071"}
 - {name: TIMBERLINE_LISTEN__PEER_ADVERTISE, value: "$(POD_NAME).{{ $domain }}:7072"}
 - {name: TIMBERLINE_LISTEN__KAFKA_ADVERTISE, value: "$(POD_NAME).{{ $domain }}:9092"}
+{{- $external := include "timberline.external" . | fromJson }}
+{{- if $external.source }}
+- {name: TIMBERLINE_LISTEN__KAFKA_EXTERNAL, value: "0.0.0.0:9094"}
+{{- end }}
+{{- if eq $external.source "node" }}
+- name: NODE_ADDRESS
+  valueFrom: {fieldRef: {fieldPath: status.hostIP}}
+- {name: TIMBERLINE_LISTEN__KAFKA_EXTERNAL_ADVERTISE, value: "$(NODE_ADDRESS):{{ div $external.firstNodePort 10 }}$(TIMBERLINE_BROKER__ID)"}
+{{- end }}
 # Without `security.enabled` whoever reaches the ports may do everything: a NetworkPolicy says who that is. Probes are always plain.
 - {name: TIMBERLINE_LISTEN__INSECURE, value: "true"}
 {{- if .Values.security.enabled }}

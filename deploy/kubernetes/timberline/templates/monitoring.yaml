@@ -1,10 +1,10 @@
-{{- if .Values.monitoring.enabled }}
+{{- if and (include "timberline.enabled" .) .Values.monitoring.enabled }}
+{{- $metadata := mergeOverwrite (include "timberline.metadata" (list . nil nil) | fromYaml) (dict "labels" (.Values.monitoring.labels | default dict)) }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ include "timberline.name" . }}
-  labels: {{- include "timberline.labels" . | nindent 4 }}
-    {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- toYaml $metadata | nindent 2 }}
 spec:
   selector:
     matchLabels: {{- include "timberline.selector" . | nindent 6 }}
@@ -19,7 +19,7 @@ spec:
         - {targetLabel: job, replacement: timberline}
         - {targetLabel: cluster, replacement: {{ include "timberline.cluster" . | quote }}}
         - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
-        - {sourceLabels: [__meta_kubernetes_pod_label_{{ regexReplaceAll "[^a-zA-Z0-9_]" .Values.rack.label "_" }}], targetLabel: rack}
+        - {{ include "timberline.rackRelabeling" . }}
     {{- if .Values.monitoring.detailed }}
     - port: http
       path: /metrics/detailed
@@ -29,7 +29,7 @@ spec:
         - {targetLabel: job, replacement: timberline-detailed}
         - {targetLabel: cluster, replacement: {{ include "timberline.cluster" . | quote }}}
         - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
-        - {sourceLabels: [__meta_kubernetes_pod_label_{{ regexReplaceAll "[^a-zA-Z0-9_]" .Values.rack.label "_" }}], targetLabel: rack}
+        - {{ include "timberline.rackRelabeling" . }}
     {{- end }}
 {{- if .Values.monitoring.rules }}
 ---
@@ -37,8 +37,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ include "timberline.name" . }}
-  labels: {{- include "timberline.labels" . | nindent 4 }}
-    {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- toYaml $metadata | nindent 2 }}
 spec:
   {{- .Files.Get "files/timberline.rules.yml" | nindent 2 }}
 {{- end }}

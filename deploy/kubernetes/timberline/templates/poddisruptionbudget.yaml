@@ -1,10 +1,10 @@
-{{- if .Values.podDisruptionBudget.enabled }}
+{{- if and (include "timberline.enabled" .) .Values.podDisruptionBudget.enabled }}
 # One broker at a time leaves on purpose; one that is not ready counts as having left.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ include "timberline.name" . }}
-  labels: {{- include "timberline.labels" . | nindent 4 }}
+  {{- include "timberline.metadata" (list . nil nil) | nindent 2 }}
 spec:
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: IfHealthyBudget

@@ -1,10 +1,12 @@
+{{- if include "timberline.enabled" . -}}
 # Each broker by its name. Also those that are not ready: founding a cluster needs all seeds, and a broker that restarts is
 # looked for before it is ready.
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "timberline.headless" . }}
-  labels: {{- include "timberline.labels" . | nindent 4 }}
+  # The StatefulSet cannot keep this annotation, because it is deleted when its volumes grow.
+  {{- include "timberline.metadata" (list . nil (dict "timberline/rack-source" (include "timberline.rackSource" .))) | nindent 2 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -20,8 +22,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "timberline.name" . }}
-  labels: {{- include "timberline.labels" . | nindent 4 }}
-    app.kubernetes.io/component: clients
+  {{- include "timberline.metadata" (list . (merge (dict "app.kubernetes.io/component" "clients") (.Values.service.labels | default dict)) .Values.service.annotations) | nindent 2 }}
 spec:
   type: {{ .Values.service.type }}
   selector: {{- include "timberline.selector" . | nindent 4 }}
@@ -35,3 +36,4 @@ spec:
     {{- if (.Values.rest).enabled }}
     - {name: rest, port: 8082, targetPort: rest}
     {{- end }}
+{{- end }}

@@ -1,5 +1,13 @@
+{{- if include "timberline.enabled" . -}}
 {{- include "timberline.check" . -}}
 {{- include "timberline.tierCheck" . -}}
+{{- $_ := include "timberline.checkChanges" . -}}
+{{- $external := include "timberline.external" . | fromJson -}}
+{{- $hasAddressFile := eq $external.source "file" -}}
+{{- $annotations := merge (dict) (.Values.podAnnotations | default dict) -}}
+{{- if $hasAddressFile -}}
+{{- $_ := set $annotations "checksum/external" (pick $external "type" "host" "hosts" "port" "firstNodePort" | toJson | sha256sum) -}}
+{{- end -}}
 {{- $tierVolumes := include "timberline.tierVolumes" . | fromYamlArray -}}
 {{- $name := include "timberline.name" . -}}
 {{- $variables := include "timberline.env" . | fromYamlArray -}}
@@ -7,7 +15,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
-  labels: {{- include "timberline.labels" . | nindent 4 }}
+  {{- include "timberline.metadata" (list . nil nil) | nindent 2 }}
 spec:
   serviceName: {{ include "timberline.headless" . }}
   replicas: {{ .Values.replicas }}
@@ -23,10 +31,7 @@ spec:
     matchLabels: {{- include "timberline.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "timberline.labels" . | nindent 8 }}
-      {{- with .Values.podAnnotations }}
-      annotations: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "timberline.metadata" (list . .Values.podLabels $annotations) | nindent 6 }}
     spec:
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
       automountServiceAccountToken: false
@@ -55,19 +60,10 @@ spec:
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # Racks hold equally many; a zone that is full leaves a broker waiting rather than in the wrong rack. Within a zone
-      # brokers share no host while there are enough.
-      topologySpreadConstraints:
-        - topologyKey: {{ .Values.rack.topologyKey }}
-          maxSkew: 1
-          whenUnsatisfiable: DoNotSchedule
-          labelSelector:
-            matchLabels: {{- include "timberline.selector" . | nindent 14 }}
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {{- include "timberline.selector" . | nindent 14 }}
+      topologySpreadConstraints: {{- include "timberline.spread" . | nindent 8 }}
+      {{- with .Values.affinity }}
+      affinity: {{- toYaml . | nindent 8 }}
+      {{- end }}
       containers:
         - name: broker
           image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
@@ -77,6 +73,10 @@ spec:
             - server
             - --rack
             - $(RACK)
+            {{- if $hasAddressFile }}
+            - --config
+            - /etc/timberline/external/$(POD_NAME).toml
+            {{- end }}
             {{- with include "timberline.settingFlags" . }}{{ trim . | nindent 12 }}{{ end }}
           env:
             {{- range $variables }}
@@ -87,6 +87,9 @@ spec:
             - {name: peer, containerPort: 7072}
             - {name: http, containerPort: 7073}
             - {name: kafka, containerPort: 9092}
+            {{- if $external.source }}
+            - {name: kafka-external, containerPort: 9094}
+            {{- end }}
             {{- if (.Values.registry).enabled }}
             - {name: registry, containerPort: 8081}
             {{- end }}
@@ -120,29 +123,27 @@ spec:
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /data}
+            {{- if $hasAddressFile }}
+            - {name: external, mountPath: /etc/timberline/external, readOnly: true}
+            {{- end }}
             {{- if .Values.security.enabled }}
             - {name: certificates, mountPath: /certificates, readOnly: true}
             {{- end }}
             {{- range $tierVolumes }}
             - {{ set .mount "name" .name | toJson }}
             {{- end }}
-      {{- if or .Values.security.enabled $tierVolumes }}
+      {{- if or .Values.security.enabled $tierVolumes $hasAddressFile }}
       volumes:
+      {{- end }}
+      {{- if $hasAddressFile }}
+        - {name: external, configMap: {name: {{ $name }}-external}}
       {{- end }}
       {{- range $tierVolumes }}
         - {{ set .source "name" .name | toJson }}
       {{- end }}
       {{- if .Values.security.enabled }}
         - name: certificates
-          secret:
-            secretName: {{ include "timberline.secretName" . }}
-            # A key that everybody may read is refused.
-            defaultMode: 0440
-            # Whatever else is in it, the key of the CA for example, is no broker's business.
-            items:
-              {{- range list "ca.pem" "broker.pem" "broker.key" "admin.pem" "admin.key" }}
-              - {key: {{ . }}, path: {{ . }}}
-              {{- end }}
+          {{- include "timberline.certificateVolume" . | nindent 10 }}
       {{- end }}
   volumeClaimTemplates:
     - metadata:
@@ -155,3 +156,4 @@ spec:
         resources:
           requests:
             storage: {{ .Values.storage.size }}
+{{- end }}
