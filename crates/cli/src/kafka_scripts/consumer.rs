@@ -57,12 +57,16 @@ pub(super) struct ConsumerArgs {
     #[arg(long, value_name = "LEVEL")]
     isolation_level: Option<String>,
     /// print.timestamp, print.partition, print.offset, print.headers, print.key, print.value,
-    /// key.separator, line.separator, headers.separator or null.literal; repeatable.
+    /// key.separator, line.separator, headers.separator, null.literal, or key.deserializer and
+    /// value.deserializer for strings and integers; repeatable.
     #[arg(long, visible_alias = "formatter-property", value_name = "KEY=VALUE")]
     property: Vec<String>,
     /// group.id, auto.offset.reset, enable.auto.commit or isolation.level; repeatable.
     #[arg(long, visible_alias = "command-property", value_name = "KEY=VALUE")]
     consumer_property: Vec<String>,
+    /// A file with such properties.
+    #[arg(long, visible_alias = "consumer.config", value_name = "FILE")]
+    command_config: Option<std::path::PathBuf>,
     #[arg(long = "formatter", value_name = "CLASS", value_parser = ["org.apache.kafka.tools.consumer.DefaultMessageFormatter", "kafka.tools.DefaultMessageFormatter"])]
     _formatter: Option<String>,
 }
@@ -85,7 +89,8 @@ impl Reader<'_> {
     async fn open(args: &ConsumerArgs) -> Result<Reader<'_>, Failure> {
         let (formatter, mut properties) = (
             Formatter::of(Properties::parse(&args.property)?)?,
-            Properties::parse(&args.consumer_property)?,
+            Properties::parse(&args.consumer_property)?
+                .with_file(args.command_config.as_deref())?,
         );
         let reset = properties.text(
             "auto.offset.reset",
@@ -266,7 +271,7 @@ impl Reader<'_> {
                     break 'batches;
                 }
                 if record.offset >= position {
-                    lines.extend(self.formatter.line(partition.1, &record));
+                    lines.extend(self.formatter.line(partition.1, &record)?);
                     (position, self.printed) = (record.offset + 1, self.printed + 1);
                 }
             }

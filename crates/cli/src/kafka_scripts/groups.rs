@@ -11,7 +11,7 @@ use timberline_kafka::{Code, consumer};
 
 use super::Bootstrap;
 use super::cluster::check;
-use super::offsets::LATEST;
+use super::offsets::{LATEST, Offsets};
 use super::reset::ResetArgs;
 use super::routing::{Partition, Route, Router, first_error};
 use crate::failure::Failure;
@@ -31,6 +31,8 @@ pub(super) struct GroupsArgs {
     delete: bool,
     #[arg(long, group = "action", requires_all = ["groups", "scope", "position"])]
     reset_offsets: bool,
+    #[arg(long, group = "action", requires_all = ["groups", "scope"], conflicts_with_all = ["all_topics", "dry_run"])]
+    delete_offsets: bool,
     /// Repeatable.
     #[arg(long, group = "groups")]
     group: Vec<String>,
@@ -41,6 +43,9 @@ pub(super) struct GroupsArgs {
     _offsets: bool,
     #[arg(long, group = "view")]
     members: bool,
+    /// Also show the members' assignments.
+    #[arg(long, requires = "members")]
+    verbose: bool,
     #[arg(long, group = "view")]
     state: bool,
     #[command(flatten)]
@@ -51,8 +56,16 @@ pub(super) struct GroupsArgs {
 struct Group {
     state: String,
     assignor: String,
-    /// Each member's ID, host and client ID, and its partitions.
-    members: Vec<([String; 3], Vec<Partition>)>,
+    members: Vec<GroupMember>,
+}
+
+struct GroupMember {
+    /// The ID, host and client ID.
+    identity: [String; 3],
+    partitions: Vec<Partition>,
+    /// The current and the target epoch. The classic protocol has neither, and no target.
+    epochs: Option<[i32; 2]>,
+    target: Vec<Partition>,
 }
 
 /// Scripts select Kafka's columns by their positions.
@@ -63,9 +76,14 @@ fn table(headers: &[&str], rows: Vec<Vec<String>>) -> String {
     ]
     .concat();
     let widths = Vec::from_iter(headers.iter().enumerate().map(|(column, header)| {
+        let least = match *header {
+            "PARTITION" => 10,
+            "CURRENT-ASSIGNMENT" => 20,
+            _ => 15,
+        };
         rows.iter()
             .map(|row| row[column].len())
-            .fold(if *header == "PARTITION" { 10 } else { 15 }, usize::max)
+            .fold(least, usize::max)
     }));
     let line = |row: &Vec<String>| {
         let cells = String::from_iter(
@@ -128,15 +146,17 @@ async fn look_up(router: &mut Router, name: &str) -> Result<Option<Group>, Failu
     let group = response?.groups.pop().unwrap_or_default();
     if exists(group.error_code)? {
         let members = group.members.into_iter().map(|member| {
-            let partitions = member
-                .assignment
-                .topic_partitions
-                .into_iter()
-                .flat_map(|at| named(at.topic_name, at.partitions));
-            (
-                [member.member_id, member.client_host, member.client_id],
-                partitions.collect(),
-            )
+            let [partitions, target] =
+                [member.assignment, member.target_assignment].map(|assignment| {
+                    let topics = assignment.topic_partitions.into_iter();
+                    Vec::from_iter(topics.flat_map(|at| named(at.topic_name, at.partitions)))
+                });
+            GroupMember {
+                identity: [member.member_id, member.client_host, member.client_id],
+                partitions,
+                epochs: Some([member.member_epoch, group.assignment_epoch]),
+                target,
+            }
         });
         return Ok(Some(Group {
             state: group.group_state,
@@ -161,10 +181,12 @@ async fn look_up(router: &mut Router, name: &str) -> Result<Option<Group>, Failu
             .assigned_partitions
             .into_iter()
             .flat_map(|at| named(at.topic, at.partitions));
-        (
-            [member.member_id, member.client_host, member.client_id],
-            partitions.collect(),
-        )
+        GroupMember {
+            identity: [member.member_id, member.client_host, member.client_id],
+            partitions: partitions.collect(),
+            epochs: None,
+            target: Vec::new(),
+        }
     });
     Ok(exists(group.error_code)?.then(|| Group {
         state: group.group_state,
@@ -174,8 +196,11 @@ async fn look_up(router: &mut Router, name: &str) -> Result<Option<Group>, Failu
 }
 
 async fn offsets_table(router: &mut Router, name: &str, group: &Group) -> Result<String, Failure> {
-    let owners = BTreeMap::from_iter(group.members.iter().flat_map(|(member, partitions)| {
-        partitions.iter().map(move |partition| (partition, member))
+    let owners = BTreeMap::from_iter(group.members.iter().flat_map(|member| {
+        member
+            .partitions
+            .iter()
+            .map(move |partition| (partition, &member.identity))
     }));
     let (committed, mut rows) = (router.committed(name).await?, Vec::new());
     for partition in BTreeSet::from_iter(committed.keys().chain(owners.keys().copied())) {
@@ -220,6 +245,51 @@ async fn offsets_table(router: &mut Router, name: &str, group: &Group) -> Result
     ))
 }
 
+/// For example, `a:0,1;b:0`.
+fn assignment_text(mut partitions: Vec<Partition>) -> String {
+    partitions.sort();
+    let topics = partitions.chunk_by(|a, b| a.0 == b.0).map(|of_topic| {
+        let numbers = Vec::from_iter(of_topic.iter().map(|(_, number)| number.to_string()));
+        format!("{}:{}", of_topic[0].0, numbers.join(","))
+    });
+    topics
+        .reduce(|a, b| format!("{a};{b}"))
+        .unwrap_or_else(|| "-".to_owned())
+}
+
+fn members_table(name: &str, group: Group, is_verbose: bool) -> String {
+    let mut headers = vec!["GROUP", "CONSUMER-ID", "HOST", "CLIENT-ID", "#PARTITIONS"];
+    if is_verbose {
+        headers.extend([
+            "CURRENT-EPOCH",
+            "CURRENT-ASSIGNMENT",
+            "TARGET-EPOCH",
+            "TARGET-ASSIGNMENT",
+        ]);
+    }
+    let rows = group.members.into_iter().map(|member| {
+        let [id, host, client] = member.identity;
+        let epoch = |at: usize| {
+            member
+                .epochs
+                .map_or("-".to_owned(), |both| both[at].to_string())
+        };
+        let mut row = vec![
+            name.to_owned(),
+            id,
+            host,
+            client,
+            member.partitions.len().to_string(),
+        ];
+        if is_verbose {
+            row.extend([epoch(0), assignment_text(member.partitions)]);
+            row.extend([epoch(1), assignment_text(member.target)]);
+        }
+        row
+    });
+    table(&headers, rows.collect())
+}
+
 async fn describe(
     router: &mut Router,
     args: &GroupsArgs,
@@ -233,22 +303,7 @@ async fn describe(
         );
     }
     if args.members {
-        let rows = group
-            .members
-            .into_iter()
-            .map(|([id, host, client], partitions)| {
-                vec![
-                    name.to_owned(),
-                    id,
-                    host,
-                    client,
-                    partitions.len().to_string(),
-                ]
-            });
-        return Ok(table(
-            &["GROUP", "CONSUMER-ID", "HOST", "CLIENT-ID", "#PARTITIONS"],
-            rows.collect(),
-        ));
+        return Ok(members_table(name, group, args.verbose));
     }
     if !args.state {
         return offsets_table(router, name, &group).await;
@@ -287,6 +342,17 @@ async fn describe(
 async fn run_for(router: &mut Router, args: &GroupsArgs, name: &str) -> Result<String, Failure> {
     match look_up(router, name).await? {
         Some(group) if args.describe => describe(router, args, name, group).await,
+        Some(_) if args.delete_offsets => {
+            let partitions = args.reset.partitions(router, &Offsets::new())?;
+            router.delete_offsets(name, &partitions).await?;
+            let rows = partitions
+                .into_iter()
+                .map(|(topic, number)| vec![topic, number.to_string(), "Successful".to_owned()]);
+            let table = table(&["TOPIC", "PARTITION", "STATUS"], rows.collect());
+            Ok(format!(
+                "Request succeeded for deleting offsets from group {name}.\n{table}"
+            ))
+        }
         Some(group) if !group.members.is_empty() => Err(Failure::failed(format!(
             "the group '{name}' must be inactive, but its state is {}",
             group.state

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use timberline_kafka::messages::{list_offsets, offset_commit, offset_fetch};
+use timberline_kafka::messages::{list_offsets, offset_commit, offset_delete, offset_fetch};
 
 use super::routing::{Partition, Route, Router, first_error};
 use crate::failure::Failure;
@@ -81,6 +81,37 @@ impl Router {
             })
         });
         Ok(offsets.filter(|(_, offset)| *offset >= 0).collect())
+    }
+
+    pub(super) async fn delete_offsets(
+        &mut self,
+        group: &str,
+        partitions: &[Partition],
+    ) -> Result<(), Failure> {
+        let topics =
+            partitions
+                .iter()
+                .map(|(name, number)| offset_delete::OffsetDeleteRequestTopic {
+                    name: name.clone(),
+                    partitions: vec![offset_delete::OffsetDeleteRequestPartition {
+                        partition_index: *number,
+                    }],
+                });
+        let request = offset_delete::Request {
+            group_id: group.to_owned(),
+            topics: topics.collect(),
+        };
+        let code_of = |response: &offset_delete::Response| {
+            let partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
+            first_error(
+                partitions
+                    .map(|at| at.error_code)
+                    .chain([response.error_code]),
+            )
+        };
+        self.call(Route::Coordinator(group), &request, 0, code_of)
+            .await
+            .map(drop)
     }
 
     /// Commits as a member with this ID and epoch, or as none. Returns the error code.

@@ -38,6 +38,9 @@ pub(super) struct ProducerArgs {
     /// compression.type. Tuning, such as acks and linger.ms, has no effect.
     #[arg(long, visible_alias = "command-property", value_name = "KEY=VALUE")]
     producer_property: Vec<String>,
+    /// A file with such properties.
+    #[arg(long, visible_alias = "producer.config", value_name = "FILE")]
+    command_config: Option<std::path::PathBuf>,
     #[arg(long, value_name = "CODEC", num_args = 0..=1, default_missing_value = "gzip")]
     compression_codec: Option<String>,
     /// Has no effect, because every write is acknowledged.
@@ -225,7 +228,8 @@ impl Writer<'_> {
 }
 
 fn codec(args: &ProducerArgs) -> Result<Codec, Failure> {
-    let mut properties = Properties::parse(&args.producer_property)?;
+    let mut properties =
+        Properties::parse(&args.producer_property)?.with_file(args.command_config.as_deref())?;
     let name = args
         .compression_codec
         .clone()

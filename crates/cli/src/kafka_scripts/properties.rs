@@ -1,6 +1,7 @@
 //! The KEY=VALUE options of the console producer and consumer. None is ignored unless it only tunes.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use super::{UNSUPPORTED, configs};
 use crate::failure::Failure;
@@ -17,6 +18,8 @@ const TUNING: [&str; 9] = [
     "max.request.size",
     "retries",
 ];
+
+const SEPARATORS: [char; 4] = ['=', ':', ' ', '\t'];
 
 pub(super) struct Properties(BTreeMap<String, String>);
 
@@ -36,6 +39,25 @@ impl Properties {
             .map(Properties)
     }
 
+    /// Adds those properties of a file that no option has set.
+    pub(super) fn with_file(mut self, path: Option<&Path>) -> Result<Properties, Failure> {
+        let Some(path) = path else { return Ok(self) };
+        let text = std::fs::read_to_string(path)
+            .map_err(|error| Failure::failed(format!("{}: {error}", path.display())))?;
+        // The last line for a key applies.
+        for line in text.rsplit(['\r', '\n']).map(str::trim) {
+            if !line.is_empty() && !line.starts_with(['#', '!']) {
+                let (key, value) = line.split_once(SEPARATORS).unwrap_or((line, ""));
+                self.0
+                    .entry(key.to_owned())
+                    .or_insert_with(|| value.trim_start_matches(SEPARATORS).to_owned());
+            }
+        }
+        // The required option takes precedence.
+        self.take("bootstrap.servers");
+        Ok(self)
+    }
+
     pub(super) fn take(&mut self, key: &str) -> Option<String> {
         self.0.remove(key)
     }
@@ -53,6 +75,7 @@ impl Properties {
     pub(super) fn finish(self) -> Result<(), Failure> {
         let is_harmless = |key: &str, value: &str| {
             TUNING.contains(&key)
+                || (key, value) == ("security.protocol", "PLAINTEXT")
                 || key.ends_with("serializer") && value.contains(".serialization.String")
         };
         match self.0.iter().find(|(key, value)| !is_harmless(key, value)) {

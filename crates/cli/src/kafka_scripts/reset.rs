@@ -63,7 +63,11 @@ fn parse_age(text: &str) -> Result<i64, String> {
 }
 
 impl ResetArgs {
-    fn partitions(&self, router: &Router, committed: &Offsets) -> Result<Vec<Partition>, Failure> {
+    pub(super) fn partitions(
+        &self,
+        router: &Router,
+        committed: &Offsets,
+    ) -> Result<Vec<Partition>, Failure> {
         let mut all = Vec::from_iter(
             committed
                 .keys()
