@@ -90,6 +90,13 @@ fn files_are_generated() {
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy");
     let rules = fs::read_to_string(deploy.join("prometheus/timberline.rules.yml")).unwrap();
     assert_eq!(run_without_broker(["generate", "alerts"]).ok().out, rules);
+    // The chart has a copy, because a link would break when the chart is copied.
+    let copy = deploy.join("kubernetes/timberline/files/timberline.rules.yml");
+    assert!(
+        fs::read_to_string(&copy).unwrap() == rules,
+        "copy the alerts to {}",
+        copy.display()
+    );
     run_without_broker(["generate", "compose"]).fails(2, &["--output"]);
 
     let dir = tempfile::tempdir().unwrap();
