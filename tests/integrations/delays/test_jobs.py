@@ -7,7 +7,13 @@ from confluent_kafka import Consumer, KafkaError
 
 from tests.common.brokers import KAFKA
 from tests.common.processes import wait_for
-from tests.integrations.delays.support import DAY_MS, DELIVER_AT, after, half_delivered, now_ms
+from tests.integrations.delays.support import (
+    DAY_MS,
+    DELIVER_AT,
+    after,
+    half_delivered,
+    now_ms,
+)
 from tests.integrations.registry.clients import producer, send
 
 FAST_CLEANUP = {"log.housekeeping_interval": "300ms", "log.segment_bytes": "1MiB"}

@@ -18,7 +18,8 @@ ADDRESSES = [f"127.0.2.{number}:9094" for number in (1, 2, 3)]
 def fill(release):
     release.timberline("topic", "create", "kept", "--partitions", "4")
     release.timberline("bench", "produce", "kept", "--records", "100", "--size", "10B")
-    assert len(records := read(release)) >= 100
+    records = read(release)
+    assert len(records) >= 100
     return records
 
 
