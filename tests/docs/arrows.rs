@@ -55,6 +55,7 @@ const CRATES: &[(&str, &[&str])] = &[
         "cli",
         &[
             "storage", "tier", "broker", "client", "workload", "mirror", "tls", "kafka", "schema",
+            "record",
         ],
     ),
 ];
