@@ -1,4 +1,4 @@
-//! Shared code for the benchmarks that produce the figures in `docs/benchmarks.md`.
+//! Shared code for the benchmarks that produce the figures in `docs/reference/benchmarks.md`.
 //!
 //! Comparisons ([`compare`]) measure both candidates in one run, in ABBA order, and print the
 //! medians and their ratio. On a small, noisy machine only the ratio is meaningful.

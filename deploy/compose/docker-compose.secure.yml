@@ -1,4 +1,4 @@
-# Adds TLS, authentication and ACLs to docker-compose.yml (docs/security.md):
+# Adds TLS, authentication and ACLs to docker-compose.yml (docs/operating/security.md):
 #
 #   docker compose -f deploy/compose/docker-compose.yml -f deploy/compose/docker-compose.secure.yml up -d
 #   docker compose … exec broker1 /timberline user create alice

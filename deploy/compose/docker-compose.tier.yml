@@ -1,4 +1,4 @@
-# Adds tiered storage on MinIO to docker-compose.yml (docs/tiered-storage.md):
+# Adds tiered storage on MinIO to docker-compose.yml (docs/operating/tiered-storage.md):
 #
 #   docker compose -f deploy/compose/docker-compose.yml -f deploy/compose/docker-compose.tier.yml up -d
 #   docker compose … exec broker1 /timberline topic create events --config remote.storage.enable=true

@@ -1,4 +1,4 @@
-//! Enforces crate layering and the absence of module cycles. See `docs/architecture.md`.
+//! Enforces crate layering and the absence of module cycles. See `docs/internals/architecture.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Generates `docs/errors.md` from `timberline_proto::error::Reason`.
+//! Generates `docs/reference/errors.md` from `timberline_proto::error::Reason`.
 
 use std::fmt::Write;
 
@@ -13,7 +13,7 @@ added, but existing ones never change their meaning.
 knows it. The error's metadata contains machine-readable details, such as `leader_id`.
 ";
 
-/// Generates the contents of `docs/errors.md`.
+/// Generates the contents of `docs/reference/errors.md`.
 pub(crate) fn page() -> String {
     let mut out = String::from(
         "<!-- Generated from crates/proto/src/error.rs: UPDATE_DOCS=1 cargo test -p timberline-tests --test docs -->\n\n",

@@ -29,18 +29,18 @@ fn check(name: &str, generated: &str) {
 
 #[test]
 fn errors_page_is_true() {
-    check("errors.md", &errors::page());
+    check("reference/errors.md", &errors::page());
 }
 
 #[test]
 fn kafka_page_shows_the_known_differences() {
-    let page = include_str!("../../docs/kafka.md");
+    let page = include_str!("../../docs/reference/kafka-compatibility.md");
     let lines = include_str!("../kafka/compare/known-differences").lines();
     for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (_, reason) = line.split_once(" | ").unwrap();
         assert!(
             reason == "same" || page.contains(reason),
-            "docs/kafka.md lacks: {reason}"
+            "docs/reference/kafka-compatibility.md lacks: {reason}"
         );
     }
 }

@@ -36,7 +36,7 @@ pub(crate) const LOCAL_REASONS: &[(&str, &str, &str)] = &[
     (
         TLS_REFUSED,
         "the TLS handshake between client and broker failed",
-        "Check that --tls-ca (TIMBERLINE_TLS_CA), --tls-certificate and the --bootstrap host match the brokers' TLS configuration, and renew any expired certificates; see docs/security.md.",
+        "Check that --tls-ca (TIMBERLINE_TLS_CA), --tls-certificate and the --bootstrap host match the brokers' TLS configuration, and renew any expired certificates; see docs/operating/security.md.",
     ),
     (
         NO_ANSWER,
@@ -71,7 +71,7 @@ pub(crate) const LOCAL_REASONS: &[(&str, &str, &str)] = &[
     (
         CONFIG_INVALID,
         "the broker configuration contains an invalid key or value",
-        "See `timberline explain SECTION.KEY`, or docs/configuration.md.",
+        "See `timberline explain SECTION.KEY`, or docs/reference/configuration.md.",
     ),
     (
         ADDRESS_IN_USE,
@@ -245,7 +245,7 @@ impl From<ClientError> for Failure {
                 if api.reason == Some(Reason::NotSupported)
                     && api.has_cause(ErrorCause::RegistryDisabled)
                 {
-                    failure = failure.next("See docs/schema-registry.md.");
+                    failure = failure.next("See docs/using/schema-registry.md.");
                 }
                 failure
             }

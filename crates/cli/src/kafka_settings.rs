@@ -162,7 +162,7 @@ pub(crate) fn explain(name: &str) -> Option<String> {
         .iter()
         .any(|prefix| setting.starts_with(prefix))
     {
-        "Use the keys in [tls] and [access]; see docs/security.md.\n".to_owned()
+        "Use the keys in [tls] and [access]; see docs/operating/security.md.\n".to_owned()
     } else {
         let (_, reason) = UNNEEDED
             .iter()
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn settings_name_existing_keys_and_the_manual_lists_the_translated_ones() {
-        let manual = include_str!("../../../docs/kafka-image.md");
+        let manual = include_str!("../../../docs/migrating/kafka-image.md");
         for (name, key, _) in EQUIVALENTS {
             assert!(explain(name).unwrap().contains(key), "{name}");
             assert!(

@@ -45,7 +45,7 @@ const NO_THREADS: &str = "Raise the process limit (TasksMax=, ulimit -u, or the 
 #[command(after_help = "\
 Examples:
   timberline server
-  timberline server --ephemeral                  for a test; see docs/test-broker.md
+  timberline server --ephemeral                  for a test; see docs/using/test-broker.md
   timberline server --data-dir /var/lib/timberline --config /etc/timberline.toml
   timberline server --grpc-listen 0.0.0.0:7071 --grpc-advertise broker1:7071 --set listen.insecure=true
   TIMBERLINE_LOG__RETENTION_TIME=1d timberline server --log-format json

@@ -23,7 +23,7 @@ use crate::values::{count, show_size};
 ///
 /// Queries all live brokers, shows the selected replica and the possible loss, and asks for
 /// confirmation. Acknowledged records missing from that replica are lost. See
-/// docs/unclean-recovery.md.
+/// docs/operating/unclean-recovery.md.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline partition force-recover orders 3 --dry-run            show the recovery plan\n  timberline partition force-recover orders 3 --lost 2,3           brokers 2 and 3 are lost\n  timberline partition force-recover --all --lost 2,3              every partition without a leader"
@@ -57,7 +57,7 @@ pub(crate) struct PartitionArgs {
 ///
 /// Operates on a stopped broker's data directory. Use --list to find the most up-to-date directory.
 /// Brokers listed in --lost are permanently excluded, even if they restart. See
-/// docs/unclean-recovery.md.
+/// docs/operating/unclean-recovery.md.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -180,7 +180,7 @@ fn show(output: Format, outcomes: &[Outcome], done: bool) -> Result<(), Failure>
             "{} cannot be recovered",
             count(failed, "partition")
         ))
-        .next("See each partition's error and docs/unclean-recovery.md.")),
+        .next("See each partition's error and docs/operating/unclean-recovery.md.")),
     }
 }
 
@@ -361,7 +361,7 @@ fn failure(error: timberline_broker::Error) -> Failure {
             .next("Stop the broker first: recovery requires exclusive access to the directory.")
             .reason(DATA_DIR_IN_USE),
         Error::Storage(StorageError::Corrupt { .. }) => failure.reason(DATA_DIR_DAMAGED),
-        Error::Refused(_) => failure.next("Nothing was changed; see docs/unclean-recovery.md."),
+        Error::Refused(_) => failure.next("Nothing was changed; see docs/operating/unclean-recovery.md."),
         _ => failure,
     }
 }

@@ -140,12 +140,12 @@ pub use types::TopicDescription;
 pub use types::TopicInfo;
 pub use types::TrimOutcome;
 
-/// Checks that the code in `docs/clients.md` compiles.
+/// Checks that the code in `crates/client/README.md` compiles.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/clients.md")]
+#[doc = include_str!("../README.md")]
 struct ClientsPage;
 
-/// Checks that the code in `docs/queues.md` compiles.
+/// Checks that the code in `docs/using/queues.md` compiles.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/queues.md")]
+#[doc = include_str!("../../../docs/using/queues.md")]
 struct QueuesPage;

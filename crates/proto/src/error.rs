@@ -77,7 +77,7 @@ reasons! {
     /// No restore point could be taken. The message gives the cause.
     BackupFailed = "BACKUP_FAILED", FailedPrecondition, false, "See `timberline explain BackupOld`.";
     /// The target is not empty or not configured for a restore, or the source may still be running.
-    RestoreRejected = "RESTORE_REJECTED", FailedPrecondition, false, "Nothing was changed. See docs/backup.md.";
+    RestoreRejected = "RESTORE_REJECTED", FailedPrecondition, false, "Nothing was changed. See docs/operating/backup.md.";
     /// The location cannot become the cluster's store. The message gives the cause.
     StoreRejected = "STORE_REJECTED", FailedPrecondition, false, "Nothing was changed. Check tier.url and the mount on every broker. Only if the missing objects are permanently lost, use --accept-loss.";
     /// No topic has this name or ID.
@@ -87,7 +87,7 @@ reasons! {
     /// A topic of this name exists, or its name differs only by `.` and `_`.
     TopicExists = "TOPIC_EXISTS", AlreadyExists, false, "Choose another name, or use the topic that exists.";
     /// Authentication is required, or the credentials are invalid.
-    Unauthenticated = "UNAUTHENTICATED", Unauthenticated, false, "Log in: `timberline` takes --user with the password in TIMBERLINE_PASSWORD, or a certificate; see docs/security.md.";
+    Unauthenticated = "UNAUTHENTICATED", Unauthenticated, false, "Log in: `timberline` takes --user with the password in TIMBERLINE_PASSWORD, or a certificate; see docs/operating/security.md.";
     /// No ACL allows this operation, or an ACL denies it.
     PermissionDenied = "PERMISSION_DENIED", PermissionDenied, false, "An administrator can grant access with `timberline acl add`. `timberline acl explain` shows which ACL applies.";
     /// An argument is malformed or out of range; `BadRequest` names the field.
@@ -109,14 +109,14 @@ reasons! {
     /// The partition is already being reassigned.
     ReassignmentInProgress = "REASSIGNMENT_IN_PROGRESS", FailedPrecondition, false, "Wait for the reassignment to finish, or cancel it.";
     /// A majority of the partition's replicas is alive, so unclean recovery is unnecessary.
-    MajorityAlive = "MAJORITY_ALIVE", FailedPrecondition, false, "Wait for an election, or restart the broker that is blocking it; see docs/unclean-recovery.md.";
+    MajorityAlive = "MAJORITY_ALIVE", FailedPrecondition, false, "Wait for an election, or restart the broker that is blocking it; see docs/operating/unclean-recovery.md.";
     /// No surviving replica can be used for recovery.
     NoSurvivor = "NO_SURVIVOR", FailedPrecondition, false, "Restore a broker that has a replica, or delete and recreate the topic.";
     /// The surviving replicas have diverged, or the chosen one lacks records that another knows to
     /// be committed.
     SurvivorsDiverge = "SURVIVORS_DIVERGE", FailedPrecondition, false, "Compare the replicas with `timberline verify log`, and choose one with --take.";
     /// The data directory was abandoned during an unclean recovery of the cluster.
-    DirectoryGivenUp = "DIRECTORY_GIVEN_UP", FailedPrecondition, false, "Keep the directory in case you need its data, and start this broker with an empty one; see docs/unclean-recovery.md.";
+    DirectoryGivenUp = "DIRECTORY_GIVEN_UP", FailedPrecondition, false, "Keep the directory in case you need its data, and start this broker with an empty one; see docs/operating/unclean-recovery.md.";
     /// The data directory was restored from an older copy.
     DirectoryIsOlder = "DIRECTORY_IS_OLDER", FailedPrecondition, true, "No action is needed. The broker's replicas rejoin once they have been repaired from other brokers.";
     /// The replica cannot become leader, because it is lagging or its broker is disconnected.

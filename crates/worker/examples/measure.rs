@@ -1,4 +1,4 @@
-//! The load generator and jobs that produce the figures in `docs/worker.md`. Run by
+//! The load generator and jobs that produce the figures in `crates/worker/README.md`. Run by
 //! `tests/integrations/worker/measure`.
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 

@@ -59,7 +59,7 @@ pub use value::{Json, State};
 pub use window::{Window, Windows};
 pub use worker::Worker;
 
-/// Checks that the code in `docs/worker.md` compiles.
+/// Checks that the code in `crates/worker/README.md` compiles.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/worker.md")]
+#[doc = include_str!("../README.md")]
 struct WorkerPage;

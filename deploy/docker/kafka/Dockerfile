@@ -1,4 +1,4 @@
-# An image for Compose files that were written for Kafka; see docs/kafka-image.md. Build Timberline's own image first, and then:
+# An image for Compose files that were written for Kafka; see docs/migrating/kafka-image.md. Build Timberline's own image first, and then:
 #
 #   docker build -t timberline:kafka deploy/docker/kafka
 ARG TIMBERLINE_IMAGE=timberline:local

@@ -1,7 +1,7 @@
 # For the `condition` of a parent chart. If false, nothing is installed.
 enabled: true
 
-# Number of brokers. Use at least three, with the same number in each zone. Remove a broker before you lower it (docs/kubernetes.md).
+# Number of brokers. Use at least three, with the same number in each zone. Remove a broker before you lower it (docs/operating/kubernetes.md).
 replicas: 3
 
 # Number of brokers that bootstrap the cluster: 1, 3 or 5, at most `replicas`. Never change it after installation.
@@ -27,7 +27,7 @@ rack:
   anyVersion: false
 
 storage:
-  # To grow the volumes of a release, expand its claims first. The upgrade prints the commands (docs/kubernetes.md).
+  # To grow the volumes of a release, expand its claims first. The upgrade prints the commands (docs/operating/kubernetes.md).
   size: 100Gi
   # Empty selects the default storage class. The class must use WaitForFirstConsumer binding.
   storageClass: ""
@@ -37,9 +37,9 @@ clusterName: ""
 # DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
 
-# Require TLS and authentication (docs/security.md). Inside the pods, `timberline` authenticates as the administrator:
+# Require TLS and authentication (docs/operating/security.md). Inside the pods, `timberline` authenticates as the administrator:
 #   kubectl exec log-timberline-1 -- /timberline user create alice
-# To secure a running release, apply the steps in docs/security.md through `config`.
+# To secure a running release, apply the steps in docs/operating/security.md through `config`.
 security:
   enabled: false
   # Secret with ca.pem, broker.pem, broker.key, admin.pem and admin.key. If empty, the chart generates RELEASE-timberline-certificates once.
@@ -52,7 +52,7 @@ security:
   secret: ""
   # Additional host names and IPv4 addresses for the broker certificate. Those of `external` are added automatically.
   hosts: []
-  # Secrets with tls.crt, tls.key and ca.crt, as cert-manager writes them, instead of `secret` (docs/kubernetes.md).
+  # Secrets with tls.crt, tls.key and ca.crt, as cert-manager writes them, instead of `secret` (docs/operating/kubernetes.md).
   certManager:
     brokerSecret: ""
     # With the common names `admin` and `prometheus`. The second is needed only for `monitoring`.
@@ -78,15 +78,15 @@ external:
   # Allow this without `security.enabled`. Anyone who reaches the addresses then has full access.
   insecure: false
 
-# The schema registry's REST API, on port 8081 of the clients' service (docs/schema-registry.md).
+# The schema registry's REST API, on port 8081 of the clients' service (docs/using/schema-registry.md).
 registry:
   enabled: false
 
-# The HTTP API for records and queues, on port 8082 of the clients' service (docs/http-api.md).
+# The HTTP API for records and queues, on port 8082 of the clients' service (docs/using/http-api.md).
 rest:
   enabled: false
 
-# Tiered storage (docs/tiered-storage.md). Set other `tier.*` keys, such as tier.upload_rate, through `config`.
+# Tiered storage (docs/operating/tiered-storage.md). Set other `tier.*` keys, such as tier.upload_rate, through `config`.
 tier:
   # s3://BUCKET/PREFIX, az://CONTAINER/PREFIX, gs://BUCKET/PREFIX, hdfs://HOST:PORT/PATH, or the mount path for `claim`, such as /tier.
   # Empty disables tiered storage.

@@ -31,7 +31,7 @@ def v2(kind):
 
 
 def test_the_manuals_example_works(cluster):
-    script = re.search(r"```sh\n(.*?)```", (ROOT / "docs/http-api.md").read_text(), re.DOTALL)[1].replace("7076", str(cluster.api_port()))
+    script = re.search(r"```sh\n(.*?)```", (ROOT / "docs/using/http-api.md").read_text(), re.DOTALL)[1].replace("7076", str(cluster.api_port()))
     began = now_ms()
     *_, job, acknowledged = map(json.loads, subprocess.check_output(["sh", "-ec", script], env=environment({})).splitlines())
     assert job["records"][0]["value"] == "hello"

@@ -9,7 +9,7 @@ import grpc
 from timberline.v1 import common_pb2, metadata_pb2, metadata_pb2_grpc
 
 
-# The rest is final, or needs a wait that the error names: docs/errors.md.
+# The rest is final, or needs a wait that the error names: docs/reference/errors.md.
 RETRIABLE = [grpc.StatusCode.UNAVAILABLE.value[0], grpc.StatusCode.DEADLINE_EXCEEDED.value[0]]
 
 

@@ -27,7 +27,7 @@ def cluster(tmp_path):
 
 
 def test_the_example(cluster, tmp_path):
-    example, password = (ROOT / "docs/terraform.md").read_text().split("```hcl")[1].split("```")[0], secrets.token_hex()
+    example, password = (ROOT / "docs/operating/terraform.md").read_text().split("```hcl")[1].split("```")[0], secrets.token_hex()
     bootstrap = f"127.0.0.1:{cluster.port(1, KAFKA)}"
     # With this override, nothing is downloaded.
     (tmp_path / ".tofurc").write_text(f'provider_installation {{\n dev_overrides {{ "Mongey/kafka" = "{os.environ["PROVIDER"]}" }}\n}}\n')

@@ -79,7 +79,7 @@ def kills(fixture: Fixture, kind: type[Store], megabytes: int, schedule: list[se
     # Retention removes whole segments, and the active segment may reuse a full-size file.
     largest = await_eviction(cluster, PARTITIONS * (local_bytes + 2 * segment_bytes))
     remote = sum(partition["tier"]["remote_bytes"] for partition in cluster.partitions(TOPIC))
-    # For an hour, ages omit the time for which a broker was down, so restore points expire later (docs/time.md).
+    # For an hour, ages omit the time for which a broker was down, so restore points expire later (docs/reference/time.md).
     check_deletion(cluster, store, TOPIC, TIMEOUT_S + kills_s)
     store_kills = sum(STORE in victims for victims in schedule)
     return (

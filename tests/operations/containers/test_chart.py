@@ -1,4 +1,4 @@
-"""The procedures of docs/kubernetes.md, with running brokers."""
+"""The procedures of docs/operating/kubernetes.md, with running brokers."""
 
 import base64
 import os

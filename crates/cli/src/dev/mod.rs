@@ -74,7 +74,7 @@ enum DevCommand {
 /// Start the brokers and wait until they form a cluster.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  timberline dev up\n  timberline dev up --brokers 5 --racks a,b,c --dir /tmp/five --base-port 8071 --detach\n  timberline dev up --secure                     with TLS, users and ACLs; see docs/security.md\n  timberline dev up --tier                       with tiered storage; see docs/tiered-storage.md\n  timberline dev up --set console.write=true --set canary.enabled=true\n\nBroker 1 listens on 7071 (gRPC), 7072 (inter-broker) and 7073 (HTTP). Add 10 for each further broker."
+    after_help = "Examples:\n  timberline dev up\n  timberline dev up --brokers 5 --racks a,b,c --dir /tmp/five --base-port 8071 --detach\n  timberline dev up --secure                     with TLS, users and ACLs; see docs/operating/security.md\n  timberline dev up --tier                       with tiered storage; see docs/operating/tiered-storage.md\n  timberline dev up --set console.write=true --set canary.enabled=true\n\nBroker 1 listens on 7071 (gRPC), 7072 (inter-broker) and 7073 (HTTP). Add 10 for each further broker."
 )]
 struct UpArgs {
     /// Number of brokers [default: 3, or the size of the existing cluster in the directory].

@@ -160,6 +160,6 @@ async fn status(common: &AdminArgs) -> Result<(), Failure> {
             count(status.unsupported_records, "unsupported record")
         );
         Err(Failure::unhealthy(message)
-            .next("See \"Unsupported records\" in docs/schema-registry.md."))
+            .next("See \"Unsupported records\" in docs/using/schema-registry.md."))
     })
 }

@@ -13,7 +13,7 @@ use crate::kafka_settings::{self, EQUIVALENTS};
 
 const CLEANUP_POLICY: &str = "log.cleanup.policy";
 
-const SECURITY_ADVICE: &str = "Security settings are not translated. Replace them with TIMBERLINE_TLS__… and TIMBERLINE_ACCESS__… variables, or set TIMBERLINE_KAFKA_ENVIRONMENT=false if they are not meant for this broker; see docs/kafka-image.md";
+const SECURITY_ADVICE: &str = "Security settings are not translated. Replace them with TIMBERLINE_TLS__… and TIMBERLINE_ACCESS__… variables, or set TIMBERLINE_KAFKA_ENVIRONMENT=false if they are not meant for this broker; see docs/migrating/kafka-image.md";
 /// Larger times and sizes, such as `Long.MAX_VALUE`, stand for "forever" and "unlimited".
 const TIME_MS_MAX: i64 = 36_500 * DAY_MS;
 const BYTES_MAX: i64 = 1 << 60;

@@ -193,7 +193,7 @@ fn a_transaction_may_begin_in_a_segment_object_and_end_in_a_pack() {
     assert!(broker.run(&["consume", "u", "-e", "--committed"]).ok().out == lines);
 }
 
-/// The commands of "Undo a bad deployment" and "Roll a cluster back" in `docs/backup.md`.
+/// The commands of "Undo a bad deployment" and "Roll a cluster back" in `docs/operating/backup.md`.
 #[test]
 fn a_bad_deployment_is_undone_by_topic_or_by_a_rollback() {
     let dir = tempfile::tempdir().unwrap();

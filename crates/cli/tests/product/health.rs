@@ -11,7 +11,7 @@ use timberline_test_support::{BrokerRuntime, EmbeddedBroker, free_address};
 
 use crate::harness::{CommandOutput, binary, run, wait_for};
 
-const MANUAL: &str = include_str!("../../../../docs/health.md");
+const MANUAL: &str = include_str!("../../../../docs/reference/health.md");
 
 /// A broker in this process, so that faults can be injected. It has every task.
 struct Embedded {

@@ -26,7 +26,7 @@ fn describe(broker: &Broker, queue: &str) -> Value {
         .json()
 }
 
-/// The first section of `docs/queues.md`, with a shorter back-off.
+/// The first section of `docs/using/queues.md`, with a shorter back-off.
 #[test]
 fn failing_jobs_are_retried_dead_lettered_and_redriven() {
     let broker = Broker::start();

@@ -27,7 +27,7 @@ pub struct GroupExplanation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupFinding {
-    /// A stable name such as `open_transaction`; `docs/group-explain.md` lists them.
+    /// A stable name such as `open_transaction`; `docs/reference/group-explain.md` lists them.
     pub cause: String,
     /// A description of the cause.
     pub summary: String,

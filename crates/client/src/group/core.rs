@@ -1,7 +1,7 @@
 //! The group membership state machine. It takes events and the current time, emits [`Action`]s, and
 //! performs no I/O.
 //!
-//! **Rules** (see `docs/groups.md` for the coordinator's side):
+//! **Rules** (see `docs/internals/groups.md` for the coordinator's side):
 //!
 //! 1. A partition is *held* from [`Action::Start`] until it is released or lost. Only held
 //!    partitions may be read or committed.

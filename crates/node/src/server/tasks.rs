@@ -1,4 +1,4 @@
-//! The node's background tasks. `docs/health.md` describes each.
+//! The node's background tasks. `docs/reference/health.md` describes each.
 
 use std::sync::Arc;
 use std::time::Duration;

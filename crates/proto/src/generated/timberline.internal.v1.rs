@@ -553,7 +553,7 @@ pub struct ConsoleBrowseRequest {
     /// Unless this is empty, the key or its decoded form must equal one of these.
     #[prost(bytes = "bytes", repeated, tag = "11")]
     pub key_equals: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// Conditions on the fields of a JSON value; see docs/console.md.
+    /// Conditions on the fields of a JSON value; see docs/using/console.md.
     #[prost(string, tag = "12")]
     pub value_fields: ::prost::alloc::string::String,
     /// With `tail`: the records precede this offset, and none between them and it is left out.

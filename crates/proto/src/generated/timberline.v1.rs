@@ -69,7 +69,7 @@ pub struct ItemError {
     /// A google.rpc.Code.
     #[prost(int32, tag = "1")]
     pub code: i32,
-    /// A stable reason, e.g. NOT_LEADER; see docs/errors.md.
+    /// A stable reason, e.g. NOT_LEADER; see docs/reference/errors.md.
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
     /// A human-readable description of the cause and the remedy.
@@ -6227,7 +6227,7 @@ pub struct ExplainGroupResponse {
 /// One cause of a group's lag.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupFinding {
-    /// A stable name such as `open_transaction`; docs/group-explain.md lists them.
+    /// A stable name such as `open_transaction`; docs/reference/group-explain.md lists them.
     #[prost(string, tag = "1")]
     pub cause: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]

@@ -1,4 +1,4 @@
-//! Consumer groups: partition assignments and committed offsets. See `docs/groups.md`.
+//! Consumer groups: partition assignments and committed offsets. See `docs/internals/groups.md`.
 //!
 //! - `core`: the state machine. `assign`: assignors. `subscription`: topic subscriptions.
 //! - `record`: persisted records. `topic`: the topic that stores them.

@@ -381,7 +381,7 @@ fn invalid_locations_are_rejected() {
 
 #[test]
 fn every_metric_is_documented() {
-    let page = include_str!("../../../../docs/worker.md");
+    let page = include_str!("../../README.md");
     let metrics = Metrics::new("job");
     metrics
         .add(3)

@@ -9,7 +9,7 @@
 {{- if and $missing (eq $source "given") }}
 {{- fail (printf "broker.pem in the Secret %s is not valid for %s, from security.hosts or external. Issue it again with these hosts, update the Secret, and repeat this upgrade" $name $missing) }}
 {{- else if and $missing (ne (get $caData "ca.pem") (get $data "ca.pem")) }}
-{{- fail (printf "the broker certificate is not valid for %s, from security.hosts or external, and the chart does not have the key of its CA. If you have it, update the Secret. Otherwise delete the Secret and repeat this upgrade. That creates a new CA, which all clients then need:\n  kubectl -n %s delete secret %s\nTo replace the CA without interrupting clients, see docs/kubernetes.md" $missing .Release.Namespace $name) }}
+{{- fail (printf "the broker certificate is not valid for %s, from security.hosts or external, and the chart does not have the key of its CA. If you have it, update the Secret. Otherwise delete the Secret and repeat this upgrade. That creates a new CA, which all clients then need:\n  kubectl -n %s delete secret %s\nTo replace the CA without interrupting clients, see docs/operating/kubernetes.md" $missing .Release.Namespace $name) }}
 {{- end }}
 
 {{- if or $missing (eq $source "made") }}

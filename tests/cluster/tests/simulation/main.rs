@@ -1,4 +1,4 @@
-//! Whole brokers and the Rust client in a deterministic simulation. See `docs/testing.md`.
+//! Whole brokers and the Rust client in a deterministic simulation. See `docs/internals/testing.md`.
 //!
 //! Each run is a child process, because static variables must not carry over from another run.
 #![allow(clippy::unwrap_used, reason = "tests")]

@@ -271,7 +271,7 @@ async fn every_kafka_call_that_changes_something_is_audited_with_its_objects() {
     check!(delete_acls 1, "AlterAcls +[] -[alice may read topic orders]";
         filters: [resource_type_filter: 1i8, resource_name_filter: None, pattern_type_filter: 1i8, principal_filter: None, host_filter: None, operation: 1i8, permission_type: 1i8]);
 
-    let served = include_str!("../../../../../docs/kafka-apis.md").lines();
+    let served = include_str!("../../../../../docs/reference/kafka-apis.md").lines();
     let served = served.filter_map(|line| line.split(" | ").nth(1));
     let mut expected: Vec<_> = served
         .skip(1)

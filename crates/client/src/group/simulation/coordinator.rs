@@ -1,4 +1,4 @@
-//! A synchronous in-memory model of the coordinator described in `docs/groups.md`.
+//! A synchronous in-memory model of the coordinator described in `docs/internals/groups.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -451,7 +451,7 @@ fn check(config: &BrokerConfig) -> Result<(), ConfigError> {
             return Err(ConfigError::Conflict {
                 key,
                 message: format!(
-                    "{address} is not loopback, and any client that reaches it could read and write. Listen on 127.0.0.1, require client certificates or authentication over TLS (see docs/security.md), or set listen.insecure = true if the network is trusted"
+                    "{address} is not loopback, and any client that reaches it could read and write. Listen on 127.0.0.1, require client certificates or authentication over TLS (see docs/operating/security.md), or set listen.insecure = true if the network is trusted"
                 ),
             });
         }

@@ -1,7 +1,7 @@
 //! Loads the configuration from a TOML file, then the environment, then flags. Every error names
 //! the key and where it was set.
 //!
-//! Keys are declared once, in `schema`. The reference (`docs/configuration.md`), [`explain`] and
+//! Keys are declared once, in `schema`. The reference (`docs/reference/configuration.md`), [`explain`] and
 //! validation are derived from that declaration. The configuration is read only at startup.
 
 mod derived;

@@ -328,7 +328,7 @@ fn assert_file_is_current(path: &str, expected: &str) {
 
 #[test]
 fn the_reference_page_has_not_drifted() {
-    assert_file_is_current("docs/configuration.md", &reference_markdown());
+    assert_file_is_current("docs/reference/configuration.md", &reference_markdown());
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Declares every metric: name, type, endpoint and cardinality. [`reference_markdown`] generates
-//! `docs/metrics.md` from this list, and a test compares it with the served metrics.
+//! `docs/reference/metrics.md` from this list, and a test compares it with the served metrics.
 
 use std::fmt::Write;
 
@@ -373,7 +373,7 @@ fn unit(spec: &Spec) -> &'static str {
     }
 }
 
-/// Generates the metrics reference, `docs/metrics.md`.
+/// Generates the metrics reference, `docs/reference/metrics.md`.
 pub fn reference_markdown() -> String {
     let mut text = String::from(
         "# Metrics\n\nGenerated from `crates/node/src/base/metrics/catalog.rs`; do not edit by hand. Regenerate it with `UPDATE_DOCS=1 cargo test -p timberline-node`.\n\nEvery broker serves metrics on its HTTP port in the Prometheus text format. Unknown values are omitted. Some values are reported by only one broker (the partition leader, the group coordinator or the controller), so sums over all brokers are correct. *Series* is the maximum number of series per broker, and per bucket for a histogram.\n\n- The cost of scraping is bounded: one page is rendered at a time, and concurrent requests share the result.\n- Consumer lag is updated in the background every `metrics.group_interval` while metrics are being scraped, so the first scrape does not include it. Partitions without a committed offset add no lag. Lag in records and in seconds is as of the last update.\n- `metrics.groups_max` and `metrics.group_partitions_max` limit the group series. Groups with members come first, then the most recently active. `timberline_groups_omitted` counts the rest. Set `metrics.groups_max` to 0 to disable group series.\n- `timberline_partition_unavailable_seconds` is an upper bound, because a leader's last message can precede its failure by one heartbeat interval. It excludes the time, at most 0.1 s, that a leadership transfer waits for the successor to catch up.\n",
@@ -408,7 +408,7 @@ mod tests {
 
     #[test]
     fn the_metrics_reference_matches_the_code() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
         let page = reference_markdown();
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(path, &page).unwrap();

@@ -1,4 +1,4 @@
-//! Brokers serve exactly the metrics in docs/metrics.md, with correct values.
+//! Brokers serve exactly the metrics in docs/reference/metrics.md, with correct values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -108,7 +108,7 @@ async fn eventually_equals(
     .await;
 }
 
-/// A row of docs/metrics.md.
+/// A row of docs/reference/metrics.md.
 #[derive(Debug)]
 struct Row {
     page: String,
@@ -117,7 +117,7 @@ struct Row {
 }
 
 fn documented() -> BTreeMap<String, Row> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
     let text = std::fs::read_to_string(path).unwrap();
     assert_eq!(text, timberline_broker::metrics_reference());
     let (mut page, mut rows) = (String::new(), BTreeMap::new());
