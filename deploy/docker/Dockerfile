@@ -1,6 +1,6 @@
 # The image from the source:
 #
-#   docker build -t timberline:local -f deploy/docker/Dockerfile .
+#   docker build -t timberline:local --build-arg SOURCE_COMMIT="$(git rev-parse --short=8 HEAD)" -f deploy/docker/Dockerfile .
 #
 # It holds one static binary, CA certificates and an empty directory for the data. Dockerfile.binary builds the same image
 # from an existing binary.
@@ -8,6 +8,8 @@ ARG RUST_IMAGE=rust:1-bookworm
 FROM ${RUST_IMAGE} AS build
 WORKDIR /source
 COPY . .
+# For `timberline --version`: the build context has no repository.
+ARG SOURCE_COMMIT
 # Static: there is no libc in the image.
 RUN binary=$(bash deploy/package/static) && mkdir -p /image/data && cp "$binary" /image/timberline
 

@@ -33,4 +33,5 @@ pub use broker::{Broker, RunningBroker};
 pub use config::BrokerConfig;
 pub use timberline_node::{
     Error, LogTail, config, last_resort, last_resort as unclean_recovery, metrics_reference,
+    version,
 };

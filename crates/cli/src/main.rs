@@ -68,7 +68,13 @@ use clap::CommandFactory;
 
 use failure::Failure;
 
+/// From `build.rs`; empty if it is unknown.
+const COMMIT: &str = env!("SOURCE_COMMIT");
+
 fn main() -> ExitCode {
+    if !COMMIT.is_empty() {
+        timberline_broker::version::set_commit(COMMIT);
+    }
     if cfg!(target_feature = "crt-static") {
         timberline_storage::use_builtin_resolver();
     }

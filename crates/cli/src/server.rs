@@ -476,7 +476,7 @@ fn announce(config: &BrokerConfig, broker: &RunningBroker) {
     };
     let text = format!(
         "timberline {} serves: broker {} of cluster {}\n  gRPC  {} (advertised as {})\n{kafka}{registry}{rest}  HTTP  {scheme}://{}/readyz /livez /metrics\n{console}  data  {}\n",
-        env!("CARGO_PKG_VERSION"),
+        timberline_broker::version::current(),
         config.broker.id,
         broker.cluster_id(),
         broker.grpc_addr(),

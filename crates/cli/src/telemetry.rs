@@ -154,7 +154,7 @@ impl Spans {
         let resource = Resource::builder()
             .with_service_name("timberline")
             .with_attributes([
-                KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
+                KeyValue::new("service.version", timberline_broker::version::current()),
                 KeyValue::new("service.instance.id", config.broker.id.to_string()),
                 KeyValue::new("timberline.rack", config.broker.rack.clone()),
             ])

@@ -63,6 +63,7 @@ pub use base::log_limiter::LogLimiter;
 pub use base::metrics::{Metrics, catalog::reference_markdown as metrics_reference};
 pub use base::supervisor::propagate_panic;
 pub use base::tasks::{Task, Tasks};
+pub use base::version;
 pub use base::warnings::{WarningSubject, Warnings};
 #[cfg(feature = "simulation")]
 pub use cluster::simulated;

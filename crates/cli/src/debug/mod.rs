@@ -78,7 +78,7 @@ pub(crate) async fn run(args: DebugArgs) -> Result<(), Failure> {
         archive = local::add(archive, dir).await?;
     }
     let manifest = json!({
-        "tool": format!("timberline {}", env!("CARGO_PKG_VERSION")),
+        "tool": format!("timberline {}", timberline_broker::version::current()),
         "bootstrap": args.client.bootstrap,
         "brokers": brokers,
     });

@@ -8,17 +8,10 @@ use timberline_test_support::free_address;
 
 use crate::harness::{Broker, binary, run, run_without_broker};
 
-/// Returns a broker's HTTP address.
-fn http(broker: &Broker) -> String {
-    let output = broker.announced();
-    let http = output.split("http://").nth(1).unwrap();
-    http.split('/').next().unwrap().to_owned()
-}
-
 #[test]
 fn probe_queries_a_broker() {
     let mut broker = Broker::start();
-    let http = http(&broker);
+    let http = broker.http();
     for probe in ["readyz", "livez", "startupz"] {
         let ran = run_without_broker(["probe", probe, "--http", &http, "--timeout", "20s"]).ok();
         assert_eq!(ran.out, "ok\n");

@@ -278,6 +278,21 @@ impl Broker {
         fs::read_to_string(self.dir.path().join("stdout")).unwrap()
     }
 
+    /// The broker's HTTP address.
+    pub(crate) fn http(&self) -> String {
+        let output = self.announced();
+        let http = output.split("http://").nth(1).unwrap();
+        http.split('/').next().unwrap().to_owned()
+    }
+
+    /// The body of the response to a GET request.
+    pub(crate) fn get(&self, path: &str) -> String {
+        let mut stream = std::net::TcpStream::connect(self.http()).unwrap();
+        write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
+        let response = std::io::read_to_string(stream).unwrap();
+        response.split_once("\r\n\r\n").unwrap().1.to_owned()
+    }
+
     pub(crate) fn grpc(&self) -> &str {
         &self.grpc
     }

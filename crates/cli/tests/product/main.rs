@@ -46,4 +46,5 @@ mod tls;
 mod tour;
 mod trio;
 mod unclean_recovery;
+mod version;
 mod warnings;

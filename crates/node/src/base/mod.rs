@@ -15,4 +15,5 @@ pub(crate) mod log_limiter;
 pub(crate) mod metrics;
 pub(crate) mod supervisor;
 pub(crate) mod tasks;
+pub mod version;
 pub(crate) mod warnings;

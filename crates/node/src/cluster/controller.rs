@@ -49,6 +49,10 @@ fn features_of(topology: &Topology, identity: &pb::PeerIdentity) -> (u32, u32) {
     }
 }
 
+/// The version of a broker that reports none. Such a broker expects this value in its registration,
+/// and as the controller it registers every broker with it.
+const UNREPORTED_VERSION: &str = "0.1.0";
+
 fn registration(identity: &pb::PeerIdentity, features: (u32, u32)) -> Option<Registration> {
     Some(Registration {
         id: identity.broker_id,
@@ -57,7 +61,10 @@ fn registration(identity: &pb::PeerIdentity, features: (u32, u32)) -> Option<Reg
         grpc: identity.grpc_address.clone(),
         peer: identity.peer_address.clone(),
         http: identity.http_address.clone(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: match identity.version.as_str() {
+            "" => UNREPORTED_VERSION.to_owned(),
+            version => version.to_owned(),
+        },
         features,
         boot: (identity.boot > 0).then_some(Boot {
             number: identity.boot,

@@ -73,7 +73,7 @@ fn page(exporter: &Exporter, names_groups: bool) -> String {
         push_peers(&mut text, &peers.stats());
     }
     text.metric(&BUILD_INFO)
-        .add(&[env!("CARGO_PKG_VERSION")], 1u64);
+        .add(&[crate::base::version::current()], 1u64);
     process::write(&mut text);
     text.finish()
 }

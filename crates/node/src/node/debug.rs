@@ -101,7 +101,7 @@ pub(crate) async fn replicas(replicas: &LocalReplicas) -> String {
 
 /// Formats all keys and values as a configuration file, with secrets hidden.
 pub fn config(config: &BrokerConfig) -> String {
-    let mut text = format!("# timberline {}\n", env!("CARGO_PKG_VERSION"));
+    let mut text = format!("# timberline {}\n", crate::base::version::current());
     for (key, value) in config.values() {
         let value = match is_secret(&key) && value != "\"\"" {
             true => "\"(redacted)\"".to_owned(),

@@ -214,6 +214,7 @@ impl BaseComponents {
             seeds: config.cluster.seeds.0.clone(),
             feature_level_min: FEATURE_LEVEL_MIN,
             feature_level_max: FEATURE_LEVEL_MAX,
+            version: crate::base::version::current().to_owned(),
             ..pb::PeerIdentity::default()
         };
         let identity = Identity::new(identity, data, boot, Arc::clone(&topology));

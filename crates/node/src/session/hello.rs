@@ -31,7 +31,7 @@ impl Session {
 /// This broker's hello message.
 pub(super) fn broker_hello(config: &BrokerConfig) -> Hello {
     Hello {
-        software: concat!("timberline/", env!("CARGO_PKG_VERSION")).to_owned(),
+        software: format!("timberline/{}", crate::base::version::current()),
         protocol_version: PROTOCOL_VERSION,
         rack: config.broker.rack.clone(),
     }

@@ -1919,6 +1919,9 @@ pub struct PeerIdentity {
     pub feature_level_min: u32,
     #[prost(uint32, tag = "13")]
     pub feature_level_max: u32,
+    /// As in RegisterBroker. Brokers of version 0.1.0 send none.
+    #[prost(string, tag = "14")]
+    pub version: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerAddress {

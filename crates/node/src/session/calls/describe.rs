@@ -159,7 +159,7 @@ fn broker_info(session: &Session, id: i32, broker: &Broker) -> BrokerInfo {
         broker_id: id,
         rack: broker.rack.clone(),
         address: known(&node.addresses.grpc, &broker.grpc),
-        version: known(env!("CARGO_PKG_VERSION"), &broker.version),
+        version: known(crate::base::version::current(), &broker.version),
         http_address: known(&node.addresses.http, &broker.http),
         kafka_address: known(&node.addresses.kafka.main, &broker.kafka.main),
         state: state.into(),
