@@ -1,5 +1,8 @@
 //! The command tree.
 
+mod help;
+mod leading_flags;
+
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::connect::without_empty_variables;
@@ -13,13 +16,15 @@ use crate::{
 #[derive(Debug, Parser)]
 #[command(
     name = "timberline",
-    version,
+    version = timberline_broker::version::current(),
     max_term_width = 100,
     after_help = "\
+Choose a cluster with -b HOST:PORT or --profile NAME, before or after the command.
+
 Try it:
-  timberline demo                                     three brokers, a real file, kill -9, nothing lost
-  timberline dev up                                   a cluster of three on this machine
-  timberline server                                   a broker on 127.0.0.1:7071, data in ./timberline-data
+  timberline demo      kill brokers during a transfer, and verify the data
+  timberline dev up    a cluster of three on this machine
+  timberline server    a broker on 127.0.0.1:7071, with its data in ./timberline-data
   timberline topic create hello --partitions 1
   echo world | timberline produce hello
   timberline consume hello --from beginning --until-end
@@ -34,8 +39,9 @@ pub(crate) struct Cli {
 impl Cli {
     /// Parses the command line, or prints a usage error and exits.
     pub(crate) fn read() -> Cli {
-        let command = without_empty_variables(Cli::command());
-        let read = Cli::from_arg_matches(&command.get_matches());
+        let command = help::with_groups(without_empty_variables(Cli::command()));
+        let words = leading_flags::reorder(&command, std::env::args_os().collect());
+        let read = Cli::from_arg_matches(&command.get_matches_from(words));
         read.unwrap_or_else(|error| error.format(&mut Cli::command()).exit())
     }
 }

@@ -52,6 +52,7 @@ struct ClientFlags {
 
     /// Comma-separated bootstrap brokers.
     #[arg(
+        short,
         long,
         env = "TIMBERLINE_BOOTSTRAP",
         default_value = DEFAULT_BOOTSTRAP,
@@ -232,6 +233,14 @@ impl AdminArgs {
 }
 
 impl ClientArgs {
+    /// Names the cluster in a prompt.
+    pub(crate) fn cluster_name(&self) -> String {
+        match self.profile.as_ref().filter(|_| !self.has_overrides) {
+            Some(profile) => format!("the cluster {profile} at {}", self.bootstrap),
+            None => format!("the cluster at {}", self.bootstrap),
+        }
+    }
+
     /// Connects to a bootstrap broker. Retries until the request timeout, since brokers may be
     /// restarting.
     pub(crate) async fn connect(&self) -> Result<Client, Failure> {

@@ -13,7 +13,8 @@ use crate::values::parse_duration;
 /// Response size limit. A broker responds with a single line.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-/// Check a broker's liveness, readiness or startup (exit code 3 on failure, 1 if unreachable).
+/// Check a broker's liveness, readiness or startup. The exit code is 3 on failure, and 1 if the
+/// broker is unreachable.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -62,7 +62,7 @@ enum ProfileCommand {
 struct CreateArgs {
     name: String,
     /// Comma-separated bootstrap brokers.
-    #[arg(long, value_name = "HOST:PORT,…", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(short, long, value_name = "HOST:PORT,…", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     bootstrap: String,
     /// Connect with TLS. Trusts the system CAs unless --tls-ca is set.
     #[arg(long)]

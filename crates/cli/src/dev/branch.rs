@@ -16,7 +16,7 @@ use crate::output::print_text;
 /// Marks a directory as a branch. Holds the URL of its source, and then a line with `--at`, if given.
 const SOURCE_FILE: &str = "branch";
 
-/// Run a writable local broker with another cluster's topics and group offsets as of a restore point.
+/// Run a writable local copy of a cluster. It has the topics and group offsets of a restore point.
 ///
 /// The store is only read, so read-only credentials are enough. Older records are downloaded when
 /// they are read. Everything that is written stays in the directory; run the command again to
