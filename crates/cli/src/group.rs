@@ -1,29 +1,27 @@
 //! `timberline group`: consumer groups, their members, offsets and lag.
 
 mod explain;
+mod lag;
 mod offsets;
 mod repair;
 mod sources;
 
 use std::collections::BTreeMap;
-use std::io::{Write, stderr};
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 use futures::{StreamExt, stream};
 use serde_json::{Value, json};
 use timberline_client::{
-    Admin, GroupDescription, GroupMember, GroupPartition, GroupSummary, TopicPartition,
+    GroupDescription, GroupMember, GroupPartition, GroupSummary, TopicPartition,
 };
 
+use self::lag::{known_lag, lag_table, lags_in, missing_topics, total_lag};
 pub(crate) use self::offsets::print_reset;
-use crate::complete::{groups, topics};
+use crate::complete::groups;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
-use crate::signals::Signals;
-use crate::values::{count, parse_duration, show_time};
 use crate::waiting::transaction_note;
 
 /// The number of groups that a wide listing describes at a time.
@@ -47,7 +45,7 @@ pub(crate) struct GroupArgs {
 enum GroupCommand {
     List(ListArgs),
     Describe(DescribeArgs),
-    Lag(LagArgs),
+    Lag(lag::LagArgs),
     Explain(explain::ExplainArgs),
     Seek(offsets::SeekArgs),
     Delete(offsets::DeleteArgs),
@@ -79,41 +77,11 @@ struct DescribeArgs {
     common: AdminArgs,
 }
 
-/// Show a group's lag per partition.
-///
-/// LAG is the number of records from the committed offset to the end; AGE is the age of the first
-/// of those records. A large LAG may include transaction markers, aborted records and offsets that
-/// compaction removed. To find the cause of lag, use `timberline group explain`.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline group lag billing
-  timberline group lag billing --watch --every 5s
-  timberline group lag billing -o json | jq 'map(.lag) | add'")]
-struct LagArgs {
-    #[arg(add = ArgValueCandidates::new(groups))]
-    group: String,
-    /// Show only this topic.
-    #[arg(long, add = ArgValueCandidates::new(topics))]
-    topic: Option<String>,
-    /// Show only lagging partitions.
-    #[arg(long)]
-    behind: bool,
-    /// Refresh until interrupted with Ctrl-C.
-    #[arg(short, long)]
-    watch: bool,
-    /// Refresh interval for --watch.
-    #[arg(long, default_value = "2s", value_parser = parse_duration, value_name = "TIME", requires = "watch")]
-    every: Duration,
-    #[command(flatten)]
-    common: AdminArgs,
-}
-
 pub(crate) async fn run(args: GroupArgs) -> Result<(), Failure> {
     match args.command {
         GroupCommand::List(args) => list(args).await,
         GroupCommand::Describe(args) => describe(args).await,
-        GroupCommand::Lag(args) => lag(args).await,
+        GroupCommand::Lag(args) => lag::lag(args).await,
         GroupCommand::Explain(args) => explain::explain(args).await,
         GroupCommand::Seek(args) => offsets::seek(args).await,
         GroupCommand::Delete(args) => offsets::delete(args).await,
@@ -167,13 +135,6 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
         Some(error) => Err(Failure::from(timberline_client::Error::from(error))
             .while_doing("not all coordinators responded, so groups may be missing")),
     }
-}
-
-async fn total_lag(admin: &Admin, group: &str) -> Option<i64> {
-    let (group, has_hidden) = admin.describe_group_lag(group).await.ok()?;
-    let is_known = !has_hidden && !group.partitions.is_empty();
-    let lags = group.partitions.iter().map(|entry| entry.lag);
-    lags.sum::<Option<i64>>().filter(|_| is_known)
 }
 
 fn partition_value(entry: &GroupPartition) -> Value {
@@ -259,7 +220,7 @@ fn ranges(parts: &[TopicPartition]) -> String {
 
 async fn describe(args: DescribeArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    let (group, has_hidden) = admin.describe_group_lag(&args.group).await?;
+    let (group, has_hidden) = lag::describe(&admin, &args.group).await?;
     let wide = args.common.output.is_wide();
     let note = transaction_note(&admin, args.common.output, |topic, number| {
         lags_in(&group, topic, number)
@@ -268,41 +229,6 @@ async fn describe(args: DescribeArgs) -> Result<(), Failure> {
     print(args.common.output, &group_value(&group), || {
         group_text(&group, has_hidden, wide) + &note
     })
-}
-
-fn lags_in(group: &GroupDescription, topic: &str, partition: i32) -> bool {
-    group
-        .partitions
-        .iter()
-        .any(|entry| entry.partition == partition && entry.topic == topic && entry.lag != Some(0))
-}
-
-/// Why a group's partitions do not show its whole lag.
-fn missing_topics(group: &GroupDescription, has_hidden: bool) -> Option<&'static str> {
-    match has_hidden {
-        true => Some("the lag in topics that you may not describe is unknown"),
-        false if group.partitions.is_empty() => {
-            Some("the lag is unknown, because the group has no partitions")
-        }
-        false => None,
-    }
-}
-
-/// The sum of the known lags, and a remark on the others.
-fn known_lag<'a>(
-    partitions: impl Iterator<Item = &'a GroupPartition> + Clone,
-    missing: Option<&str>,
-) -> (i64, String) {
-    let mut remark = match partitions
-        .clone()
-        .filter(|entry| entry.error.is_some())
-        .count()
-    {
-        0 => String::new(),
-        unknown => format!(" (the lag of {} is unknown)", count(unknown, "partition")),
-    };
-    remark.extend(missing.map(|why| format!(" ({why})")));
-    (partitions.filter_map(|entry| entry.lag).sum(), remark)
 }
 
 fn group_text(group: &GroupDescription, has_hidden: bool, wide: bool) -> String {
@@ -314,7 +240,10 @@ fn group_text(group: &GroupDescription, has_hidden: bool, wide: bool) -> String 
         ("coordinator", format!("broker {}", group.coordinator_id)),
         ("members", group.members.len().to_string()),
         ("partitions", group.partitions.len().to_string()),
-        ("lag", format!("{lag}{unknown}")),
+        (
+            "lag",
+            lag.map_or("unknown".to_owned(), |lag| lag.to_string()) + &unknown,
+        ),
     ]);
     if !group.members.is_empty() {
         let mut headers = vec!["MEMBER", "CLIENT", "ADDRESS", "CONNECTED", "HOLDS"];
@@ -352,122 +281,10 @@ fn group_text(group: &GroupDescription, has_hidden: bool, wide: bool) -> String 
     text
 }
 
-fn lag_table(partitions: &[&GroupPartition]) -> String {
-    let number = |number: Option<i64>| number.map_or("-".to_owned(), |number| number.to_string());
-    let row = |entry: &&GroupPartition| {
-        let age = entry.lag_time.map(|time| {
-            // Show milliseconds only for ages below one second.
-            let displayed = match time.as_secs() {
-                0 => Duration::from_millis(time.as_millis() as u64),
-                seconds => Duration::from_secs(seconds),
-            };
-            humantime::format_duration(displayed).to_string()
-        });
-        vec![
-            entry.topic.clone(),
-            entry.partition.to_string(),
-            number(entry.committed),
-            number(entry.end),
-            match &entry.error {
-                Some(error) => error
-                    .reason
-                    .map_or("error", |reason| reason.as_str())
-                    .to_owned(),
-                None => number(entry.lag),
-            },
-            age.unwrap_or_else(|| "-".to_owned()),
-            entry.committed_at_ms.map_or("-".to_owned(), show_time),
-            entry.member_id.clone().unwrap_or_else(|| "-".to_owned()),
-        ]
-    };
-    let headers = [
-        "TOPIC",
-        "PARTITION",
-        "COMMITTED",
-        "END",
-        "LAG",
-        "AGE",
-        "COMMITTED AT",
-        "MEMBER",
-    ];
-    columns(
-        &headers,
-        &headers[1..6],
-        partitions.iter().map(row).collect(),
-    )
-}
-
-async fn lag(args: LagArgs) -> Result<(), Failure> {
-    let admin = args.common.admin().await?;
-    if !args.watch {
-        return show_lag(&admin, &args).await;
-    }
-    let mut signals = Signals::listen()?;
-    tokio::select! {
-        ended = watch_lag(&admin, &args) => ended,
-        _ = signals.next() => Ok(()),
-    }
-}
-
-async fn watch_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
-    loop {
-        show_lag(admin, args).await?;
-        tokio::time::sleep(args.every).await;
-    }
-}
-
-async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
-    let (group, has_hidden) = admin.describe_group_lag(&args.group).await?;
-    let wanted = |entry: &&GroupPartition| {
-        let topic = args
-            .topic
-            .as_ref()
-            .is_none_or(|topic| entry.topic == *topic);
-        topic && (!args.behind || entry.lag != Some(0))
-    };
-    if let Some(topic) = &args.topic
-        && !group.partitions.iter().any(|entry| entry.topic == *topic)
-    {
-        let message = format!(
-            "group {} neither reads {topic} nor has committed offsets for it",
-            args.group
-        );
-        return Err(Failure::failed(message).next(format!(
-            "List the group's topics with `timberline group lag -- {}`.",
-            crate::output::shell_word(&args.group)
-        )));
-    }
-    let missing = missing_topics(&group, has_hidden).filter(|_| args.topic.is_none());
-    if let Some(why) = missing.filter(|_| !args.common.output.is_table()) {
-        let _ = writeln!(stderr(), "warning: {why}");
-    }
-    let displayed: Vec<&GroupPartition> = group.partitions.iter().filter(wanted).collect();
-    let note = transaction_note(admin, args.common.output, |topic, number| {
-        lags_in(&group, topic, number)
-    })
-    .await;
-    let values = displayed
-        .iter()
-        .map(|entry| partition_value(entry))
-        .collect();
-    print(args.common.output, &values, || {
-        let (lag, unknown) = known_lag(displayed.iter().copied(), missing);
-        let end = match args.watch {
-            true => "\n",
-            false => "",
-        };
-        format!(
-            "{}{} behind in {}{unknown}, group {}\n{note}{end}",
-            lag_table(&displayed),
-            count(lag, "record"),
-            count(displayed.len(), "partition"),
-            group.state.as_str(),
-        )
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

@@ -158,7 +158,8 @@ def unassigned(case: Case) -> None:
     timberline("topic", "add-partitions", case.name, "--total", "3")
     timberline("produce", case.name, "--partition", "2", stdin="waiting\n" * 5)
     case.expect("unassigned", f"{case.name}/2")
-    assert json.loads(timberline("group", "lag", case.name, "-o", "json"))[2]["lag"] == 5
+    added = json.loads(timberline("group", "lag", case.name, "-o", "json"))[2]
+    assert (added["committed"], added["end"], added["lag"]) == (None, 5, None)
 
 
 def offset_beyond_end(case: Case) -> None:

@@ -5,15 +5,14 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 use serde_json::{Value, json};
 use timberline_proto::error::ApiError;
-use timberline_proto::v1::{
-    DescribeGroupRequest, ExplainGroupRequest, GroupFinding, GroupPartition, TopicPartitions,
-};
+use timberline_proto::v1::{ExplainGroupRequest, GroupFinding, GroupPartition, TopicPartitions};
 use uuid::Uuid;
 
 use super::Console;
 use super::history::{
-    GROUPS_MAX, GroupChange, GroupHistory, History, SAMPLE_MS, Series, lag_of, state_name,
+    GROUPS_MAX, GroupChange, GroupHistory, History, SAMPLE_MS, Series, state_name,
 };
+use super::lag::{self, lag_of};
 use timberline_node::{Operation, Overview, Resource};
 use timberline_state::metadata::table::topic_id;
 
@@ -100,7 +99,7 @@ pub(super) fn request_samples(
                 .last
                 .partitions
                 .iter()
-                .any(|at| at.lag.is_none() && cluster.shows(Resource::Topic(&at.topic))),
+                .any(|at| at.error.is_some() && cluster.shows(Resource::Topic(&at.topic))),
         );
     }
     let mut errors = history.group_errors.clone();
@@ -204,6 +203,8 @@ pub(super) struct GroupPage {
     changes: Vec<GroupChange>,
     explanation: Value,
     may_reset: bool,
+    /// The group's topics that the visitor may read, which a reset requires.
+    readable_topics: BTreeSet<String>,
 }
 
 #[derive(Serialize)]
@@ -285,7 +286,12 @@ pub(super) async fn explain(cluster: &Overview, id: &str) -> Value {
             .partitions
             .iter()
             .map(|at| json!({"topic": at.topic, "partition": at.partition, "offset": at.offset}));
+        let may_configure = finding
+            .partitions
+            .first()
+            .is_some_and(|at| cluster.may(Operation::AlterConfigs, Resource::Topic(&at.topic)));
         json!({
+            "may_configure": may_configure,
             "cause": finding.cause,
             "summary": finding.summary,
             "evidence": finding.evidence,
@@ -320,11 +326,8 @@ pub(super) async fn details(
     cluster: &Overview,
     id: &str,
 ) -> Result<GroupPage, ApiError> {
-    let request = DescribeGroupRequest {
-        group_id: id.to_owned(),
-        no_lag: false,
-    };
-    let (group, explanation) = tokio::join!(cluster.call(request), explain(cluster, id));
+    let (group, explanation) =
+        tokio::join!(lag::describe(cluster, id.to_owned()), explain(cluster, id));
     let group = group?;
     let (lag, lag_ms) = lag_of(&group);
     let state = state_name(group.state());
@@ -342,6 +345,11 @@ pub(super) async fn details(
         connected: entry.connected,
     });
     let members: Vec<Member> = members.collect();
+    let topics = BTreeSet::from_iter(group.partitions.iter().map(|entry| entry.topic.clone()));
+    let may_read = |topic: &String| cluster.may(Operation::Read, Resource::Topic(topic));
+    let readable_topics: BTreeSet<String> = topics.into_iter().filter(may_read).collect();
+    let may_reset = cluster.may(Operation::Read, Resource::Group(id))
+        && (group.partitions.is_empty() || !readable_topics.is_empty());
     let partitions_count = group.partitions.len();
     let mut partitions: Vec<PartitionRow> =
         group.partitions.into_iter().map(PartitionRow::of).collect();
@@ -356,7 +364,8 @@ pub(super) async fn details(
         .get(id)
         .filter(|sampled| !has_hidden_topics(cluster, sampled));
     Ok(GroupPage {
-        may_reset: cluster.may(Operation::Read, Resource::Group(id)),
+        may_reset,
+        readable_topics,
         explanation,
         me: cluster.me(),
         sample_ms: SAMPLE_MS,

@@ -8,6 +8,7 @@ use timberline_proto::internal as pb;
 use timberline_proto::v1::{DescribeGroupResponse, GroupState};
 use uuid::Uuid;
 
+use super::lag::lag_of;
 use timberline_node::{Position, now_ms};
 
 /// Interval between polls for other brokers' events.
@@ -146,19 +147,6 @@ pub(super) struct GroupHistory {
     /// Highest partition lag in milliseconds.
     pub(super) lag_ms: Series<i64>,
     pub(super) changes: VecDeque<GroupChange>,
-}
-
-/// Total lag in records and highest lag in milliseconds; `None` if no partition's lag is known.
-pub(super) fn lag_of(group: &DescribeGroupResponse) -> (Option<i64>, Option<i64>) {
-    let known = || group.partitions.iter().filter(|entry| entry.lag.is_some());
-    let records = known().filter_map(|entry| entry.lag).reduce(|a, b| a + b);
-    // The sum is a lower bound if some lag is unknown, and 0 would then be false.
-    if records == Some(0) && (known().count() < group.partitions.len() || group.has_hidden_topics) {
-        return (None, None);
-    }
-    let oldest = known().filter_map(|entry| entry.lag_ms).max();
-    let are_ages_known = group.partitions.iter().all(|entry| entry.lag_ms.is_some());
-    (records, oldest.filter(|ms| *ms > 0 || are_ages_known))
 }
 
 impl GroupHistory {

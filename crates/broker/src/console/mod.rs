@@ -24,6 +24,7 @@ mod groups;
 mod health;
 mod history;
 mod jobs;
+mod lag;
 mod positions;
 mod queues;
 mod racks;

@@ -36,6 +36,7 @@ pub(super) struct List {
     count: usize,
     /// Why groups may be missing.
     group_errors: Vec<String>,
+    may_create: bool,
 }
 
 #[derive(Serialize)]
@@ -70,11 +71,9 @@ fn lag_in(group: &GroupHistory, topic: &str) -> Option<(Option<i64>, i64)> {
         .partitions
         .iter()
         .filter(|entry| entry.topic == topic);
-    let lag_ms = own.clone().map(|entry| entry.lag_ms.unwrap_or(0)).max()?;
-    let lag = own.clone().filter_map(|entry| entry.lag).sum();
-    // The sum is a lower bound if some lag is unknown, and 0 would then be false.
-    let is_known = lag > 0 || own.clone().all(|entry| entry.lag.is_some());
-    Some((is_known.then_some(lag), lag_ms))
+    own.clone().next()?;
+    let (lag, lag_ms) = super::lag::total(own, false);
+    Some((lag, lag_ms.unwrap_or(0)))
 }
 
 /// For each topic, the number of groups and the one with the highest lag.
@@ -106,6 +105,7 @@ fn slowest_group_by_topic<'a>(
 
 pub(super) fn list(console: &Console, cluster: &Overview, filter: &str, internal: bool) -> List {
     let group_errors = request_samples(console, cluster, "", usize::MAX);
+    let may_create = cluster.may_create_topics();
     let live = cluster.live_brokers();
     let table = cluster.table();
     let history = console.history.lock();
@@ -157,6 +157,7 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str, internal
         topics: rows.collect(),
         found: found.len(),
         count: shown().count(),
+        may_create,
     }
 }
 

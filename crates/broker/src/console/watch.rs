@@ -299,13 +299,9 @@ impl Console {
             ids.truncate(DESCRIBED_MAX);
             ids
         };
-        let described = due.into_iter().map(|(_, group_id)| {
-            let request = v1::DescribeGroupRequest {
-                group_id,
-                no_lag: false,
-            };
-            cluster.call(request)
-        });
+        let described = due
+            .into_iter()
+            .map(|(_, group_id)| super::lag::describe(cluster, group_id));
         for response in join_all(described).await.into_iter().flatten() {
             let mut history = self.history.lock();
             let group = history.groups.entry(response.group_id.clone()).or_default();

@@ -312,7 +312,7 @@ fn missing_topic_is_reported_once() {
 }
 
 #[test]
-fn the_lag_of_a_stopped_group_includes_partitions_without_a_commit() {
+fn the_lag_of_a_stopped_group_lists_partitions_without_a_commit() {
     let broker = Broker::start();
     broker.run(&["topic", "create", "t", "-p", "1"]).ok();
     broker
@@ -325,7 +325,8 @@ fn the_lag_of_a_stopped_group_includes_partitions_without_a_commit() {
         .run_with(&["produce", "t", "--partition", "1"], "a\nb\n")
         .ok();
     let lag = broker.run(&["group", "lag", "g"]).ok().out;
-    assert!(lag.contains("2 records behind in 2 partitions"), "{lag}");
+    let summary = "in 2 partitions (the lag of 1 partition without a committed offset is unknown)";
+    assert!(lag.contains(summary), "{lag}");
 }
 
 #[test]
@@ -345,4 +346,36 @@ fn a_group_whose_topic_is_gone_has_an_unknown_lag() {
         explanation.contains("not known what it reads"),
         "{explanation}"
     );
+}
+
+#[test]
+fn the_cli_the_console_and_the_metrics_count_only_committed_partitions() {
+    let broker = filled();
+    let seek = "group seek g --topic t --partition 0 --to 7";
+    broker.run(&Vec::from_iter(seek.split(' '))).ok();
+    let lags = Vec::from_iter(lag(&broker).iter().map(|entry| entry["lag"].as_i64()));
+    assert_eq!(lags, [Some(3), None, None]);
+    let table = broker.run(&["group", "lag", "g"]).ok().out;
+    assert!(
+        table.contains("\n3 records behind in 3 partitions"),
+        "{table}"
+    );
+    let list = broker.run(&["group", "list", "-o", "wide"]).ok().out;
+    assert_eq!(list.split_whitespace().last(), Some("3"), "{list}");
+    let page = |path: &str| -> Value {
+        serde_json::from_str(&broker.get(&format!("/console/api/{path}"))).unwrap()
+    };
+    assert_eq!(page("groups/g")["lag"], 3);
+    for path in ["groups", "topics/t"] {
+        let sampled = wait_for("a sample", || page(path)["groups"][0]["lag"].as_i64());
+        assert_eq!(sampled, 3, "{path}");
+    }
+    let sample = wait_for("the metric", || {
+        let name = "timberline_group_lag_records{group=\"g\"} ";
+        let metrics = broker.get("/metrics");
+        metrics
+            .lines()
+            .find_map(|line| Some(line.strip_prefix(name)?.to_owned()))
+    });
+    assert_eq!(sample, "3");
 }

@@ -67,16 +67,16 @@ impl GroupMetrics {
         (self.offsets.iter()).filter(move |pair| !(has_lag && pair.is_beyond_end))
     }
 
-    /// Total lag over all partitions, or `None` if any partition's lag is unknown.
+    /// Total lag, or `None` if any partition's lag is unknown or no offset is committed.
     pub(crate) fn lag_records(&self) -> Option<i64> {
         let records = self.counted().map(|pair| Some(pair.lag?.records));
-        records.sum()
+        records.reduce(|a, b| Some(a? + b?))?
     }
 
-    /// The largest time lag of any partition, or `None` if any partition's lag is unknown.
+    /// The largest time lag of any partition, or `None` if any is unknown or no offset is committed.
     pub(crate) fn lag_seconds(&self) -> Option<f64> {
-        let mut seconds = self.counted().map(|pair| pair.lag?.seconds);
-        seconds.try_fold(0.0, |max: f64, seconds| Some(max.max(seconds?)))
+        let seconds = self.counted().map(|pair| pair.lag?.seconds);
+        seconds.reduce(|a, b| Some(a?.max(b?)))?
     }
 }
 
@@ -376,9 +376,6 @@ mod tests {
         let unknown = group_metrics(&[Some((3, 1.5)), None]);
         assert_eq!((unknown.lag_records(), unknown.lag_seconds()), (None, None));
         let nothing = group_metrics(&[]);
-        assert_eq!(
-            (nothing.lag_records(), nothing.lag_seconds()),
-            (Some(0), Some(0.0))
-        );
+        assert_eq!((nothing.lag_records(), nothing.lag_seconds()), (None, None));
     }
 }

@@ -190,6 +190,15 @@ impl Session {
         }
     }
 
+    /// Whether the caller may create a topic with some name. Not audited.
+    pub(super) fn may_create_topics(&self) -> bool {
+        let (acls, host) = (self.node.metadata.acls(), self.caller.host());
+        self.may(Operation::Create, Resource::Cluster)
+            || self.caller.user().is_some_and(|user| {
+                acls.allows_any(&user.name, host, Operation::Create, AclResource::Topic)
+            })
+    }
+
     fn is_allowed(&self, operation: Operation, resource: AclResource, name: &str) -> bool {
         !self.are_enforced() || self.is_granted(operation, resource, name)
     }

@@ -69,6 +69,11 @@ impl Overview {
         self.0.may(operation, resource)
     }
 
+    /// Whether the caller may create a topic with some name. Not audited.
+    pub fn may_create_topics(&self) -> bool {
+        self.0.may_create_topics()
+    }
+
     /// Whether the caller may describe the resource or the whole cluster. Not audited.
     pub fn shows(&self, resource: Resource<'_>) -> bool {
         self.may(Operation::Describe, Resource::Cluster) || self.may(Operation::Describe, resource)

@@ -245,7 +245,7 @@ metrics! {
 
     // Consumer groups.
     GROUP_LAG_RECORDS: Gauge "timberline_group_lag_records" ["group"] Broker ("`metrics.groups_max`")
-        "Consumer lag in records, summed over partitions with a committed offset. A large value may include transaction markers, aborted records and compacted offsets. Reported by the coordinator; omitted while a partition leader does not respond. A partition whose offset is beyond the end is left out, and the series is omitted if no other partition lags.";
+        "Consumer lag in records, summed over partitions with a committed offset. A large value may include transaction markers, aborted records and compacted offsets. Reported by the coordinator; omitted while a partition leader does not respond, and for a group without committed offsets. A partition whose offset is beyond the end is left out, and the series is omitted if no other partition lags.";
     GROUP_LAG_SECONDS: Gauge "timberline_group_lag_seconds" ["group"] Broker ("`metrics.groups_max`")
         "Time since the oldest record that the group has not committed was appended, by the leader's clock; 0 if only transaction markers and aborted records remain. Reported by the coordinator; omitted with `timberline_group_lag_records`, and while the store does not provide that record.";
     GROUP_MEMBERS: Gauge "timberline_group_members" ["group"] Broker ("`metrics.groups_max`")
@@ -308,7 +308,7 @@ metrics! {
         "Time during which the canary could not produce to or consume from the labeled broker's partition. Requires canary.enabled.";
 
     // The process.
-    BUILD_INFO: Gauge "timberline_build_info" ["version"] Broker ("1") "Always 1, with the version as a label.";
+    BUILD_INFO: Gauge "timberline_build_info" ["version"] Broker ("1") "Always 1. The label is the version, followed by `+` and the commit if that is known.";
     CPU: Counter "process_cpu_seconds_total" [] Broker ("1") "CPU time used.";
     VIRTUAL: Gauge "process_virtual_memory_bytes" [] Broker ("1") "Address space.";
     RESIDENT: Gauge "process_resident_memory_bytes" [] Broker ("1") "Resident memory, mapped segments included.";
@@ -408,7 +408,10 @@ mod tests {
 
     #[test]
     fn the_metrics_reference_matches_the_code() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../docs/reference/metrics.md"
+        );
         let page = reference_markdown();
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(path, &page).unwrap();

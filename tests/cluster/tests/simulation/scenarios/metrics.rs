@@ -117,7 +117,10 @@ struct Row {
 }
 
 fn documented() -> BTreeMap<String, Row> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/reference/metrics.md"
+    );
     let text = std::fs::read_to_string(path).unwrap();
     assert_eq!(text, timberline_broker::metrics_reference());
     let (mut page, mut rows) = (String::new(), BTreeMap::new());
@@ -524,7 +527,9 @@ async fn members_and_rebalances_move_and_groups_beyond_the_bound_are_counted() {
     eventually_equals(&cluster, "/metrics", "timberline_groups", &[], 4.0).await;
     eventually_equals(&cluster, "/metrics", "timberline_groups_left_out", &[], 2.0).await;
     let scraped = scrape(cluster.at(1), "/metrics").await;
-    assert_eq!(scraped.count("timberline_group_lag_records"), 2);
+    assert_eq!(scraped.count(members), 2);
+    // The active group has no committed offsets, so its lag is unknown.
+    assert_eq!(scraped.count("timberline_group_lag_records"), 1);
     assert_eq!(scraped.sum(members, &group), Some(2.0));
     let busy = "timberline_groups_left_out_with_members";
     assert_eq!(scraped.sum(busy, &[]), Some(0.0));

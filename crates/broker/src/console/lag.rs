@@ -1,0 +1,48 @@
+//! A group's lag, by the rule of the metrics and the CLI: only committed offsets count.
+
+use timberline_node::Overview;
+use timberline_proto::error::ApiError;
+use timberline_proto::v1::{DescribeGroupRequest, DescribeGroupResponse, GroupPartition};
+
+/// Describes a group. Without a committed offset, the lag of a partition that has records is
+/// unknown, because the consumer may have started at its end.
+pub(super) async fn describe(
+    cluster: &Overview,
+    group_id: String,
+) -> Result<DescribeGroupResponse, ApiError> {
+    let request = DescribeGroupRequest {
+        group_id,
+        no_lag: false,
+    };
+    let mut group = cluster.call(request).await?;
+    for entry in &mut group.partitions {
+        if entry.committed_offset.is_none() && entry.lag != Some(0) {
+            (entry.lag, entry.lag_ms) = (None, None);
+        }
+    }
+    Ok(group)
+}
+
+/// Total lag in records and highest lag in milliseconds, or `None` if they are unknown.
+/// `is_partial` says that the group has further partitions.
+pub(super) fn total<'a>(
+    partitions: impl Iterator<Item = &'a GroupPartition> + Clone,
+    is_partial: bool,
+) -> (Option<i64>, Option<i64>) {
+    let committed = partitions.filter(|entry| entry.committed_offset.is_some());
+    let lags = || committed.clone().map(|entry| entry.lag);
+    let ages = || committed.clone().map(|entry| entry.lag_ms);
+    let records = lags().flatten().reduce(|a, b| a + b);
+    // The sum is a lower bound if some lag is unknown, and 0 would then be false.
+    if records == Some(0) && (is_partial || lags().any(|lag| lag.is_none())) {
+        return (None, None);
+    }
+    let are_ages_known = ages().all(|age| age.is_some());
+    let oldest = ages().flatten().max();
+    (records, oldest.filter(|ms| *ms > 0 || are_ages_known))
+}
+
+/// The [`total`] of a whole group.
+pub(super) fn lag_of(group: &DescribeGroupResponse) -> (Option<i64>, Option<i64>) {
+    total(group.partitions.iter(), group.has_hidden_topics)
+}
