@@ -5,13 +5,15 @@ use std::io::{self, IsTerminal, Write};
 use timberline_client::Admin;
 
 use crate::failure::Failure;
+use crate::output::printable;
 
 /// Prompts for a name on standard error and reads it from standard input, which need not be a
-/// terminal. `noun` describes the expected input, e.g. `topic's name`.
-pub(crate) fn confirm(noun: &str, name: &str, action: &str) -> Result<(), Failure> {
+/// terminal. `target` names the cluster, and `noun` the expected input, e.g. `topic's name`.
+pub(crate) fn confirm(target: &str, noun: &str, name: &str, action: &str) -> Result<(), Failure> {
     let mut errors = io::stderr();
+    let _ = writeln!(errors, "This changes {}.", printable(target));
     let prompt = format!("Type the {noun} to {action} ({name}): ");
-    let _ = write!(errors, "{}", crate::output::printable(&prompt));
+    let _ = write!(errors, "{}", printable(&prompt));
     let _ = errors.flush();
     let mut line = String::new();
     let read = io::stdin().read_line(&mut line);
@@ -33,12 +35,13 @@ pub(crate) fn confirm(noun: &str, name: &str, action: &str) -> Result<(), Failur
 /// Like [`confirm`], but also fails if one of the topics is replaced during the prompt.
 pub(crate) async fn confirm_for(
     admin: &Admin,
+    target: &str,
     topics: &[String],
     (noun, name): (&str, &str),
     action: &str,
 ) -> Result<(), Failure> {
     let before = admin.list_topics(true).await?;
-    confirm(noun, name, action)?;
+    confirm(target, noun, name, action)?;
     let after = admin.list_topics(true).await?;
     let mut named = after.iter().filter(|topic| topics.contains(&topic.name));
     match named.find(|topic| before.iter().all(|old| old.topic_id != topic.topic_id)) {

@@ -117,7 +117,8 @@ fn is_unhealthy(info: &PartitionInfo) -> bool {
     info.leader_id.is_none() || info.in_sync.len() < info.replicas.len() || moves
 }
 
-fn brokers(ids: &[i32]) -> String {
+/// Formats broker IDs.
+pub(crate) fn brokers(ids: &[i32]) -> String {
     let ids: Vec<_> = ids.iter().map(i32::to_string).collect();
     ids.join(",")
 }

@@ -241,6 +241,7 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     if !args.yes {
         confirm_for(
             &admin,
+            &args.common.client.cluster_name(),
             &topics,
             ("queue", queue),
             "forget which of its records are finished",

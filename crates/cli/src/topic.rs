@@ -23,7 +23,7 @@ use crate::failure::Failure;
 use crate::output::{columns, print, warn};
 use crate::scheduled;
 use crate::selection::{Topics, distinct, matcher};
-use crate::values::{count, parse_pair};
+use crate::values::{count, parse_setting};
 use crate::waiting::transaction_note;
 
 /// Create, inspect, configure and delete topics.
@@ -53,7 +53,7 @@ enum TopicCommand {
 Examples:
   timberline topic create orders --partitions 12
   timberline topic create clicks views --if-not-exists
-  timberline topic create audit --partitions 3 --config retention.ms=-1 --config max.message.bytes=4194304")]
+  timberline topic create audit --partitions 3 --config retention.ms=-1 --config max.message.bytes=4MiB")]
 struct CreateArgs {
     /// One or more names, each of 1 to 249 characters from a-z A-Z 0-9 . _ -
     #[arg(value_name = "TOPIC", required = true)]
@@ -67,8 +67,9 @@ struct CreateArgs {
     /// Replicas per partition [default: the cluster default].
     #[arg(short, long, value_parser = clap::value_parser!(i32).range(1..))]
     replication_factor: Option<i32>,
-    /// Set a topic configuration key, using its Kafka name; repeatable.
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_pair)]
+    /// Set a topic configuration key, using its Kafka name; repeatable. Durations and sizes may
+    /// have a unit, such as 7d or 10GiB.
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_setting)]
     config: Vec<(String, String)>,
     /// Validate without making changes.
     #[arg(long)]
@@ -93,7 +94,7 @@ struct ListArgs {
     common: AdminArgs,
 }
 
-/// Show a topic: partitions, offsets, sizes, configuration (-o wide).
+/// Show a topic: partitions, replicas, offsets, sizes, configuration (-o wide).
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline topic describe orders\n  timberline topic describe orders -o wide"
@@ -110,12 +111,12 @@ struct DescribeArgs {
 #[command(after_help = "\
 Examples:
   timberline topic config orders
-  timberline topic config orders --set retention.ms=86400000 --reset segment.bytes")]
+  timberline topic config orders --set retention.ms=7d --reset segment.bytes")]
 struct ConfigArgs {
     #[command(flatten)]
     topics: Topics,
-    /// Set a key; repeatable.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
+    /// Set a key; repeatable. Durations and sizes may have a unit, such as 7d or 10GiB.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_setting)]
     set: Vec<(String, String)>,
     /// Reset a key to its default; repeatable.
     #[arg(long, value_name = "KEY")]
@@ -418,7 +419,13 @@ async fn trim(args: TrimArgs) -> Result<(), Failure> {
     }
     scheduled::warn_of_remaining(&admin, &names).await;
     if !args.dry_run && !args.yes {
-        confirm_all(&admin, &names, "permanently delete these records").await?;
+        confirm_all(
+            &admin,
+            &args.common.client.cluster_name(),
+            &names,
+            "permanently delete these records",
+        )
+        .await?;
     }
     for_each(
         &names,
@@ -544,7 +551,13 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
             1 => "delete it and all its records",
             _ => "delete them and all their records",
         };
-        confirm_all(&admin, &existing, action).await?;
+        confirm_all(
+            &admin,
+            &args.common.client.cluster_name(),
+            &existing,
+            action,
+        )
+        .await?;
     }
     for_each(
         &names,

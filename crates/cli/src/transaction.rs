@@ -211,7 +211,12 @@ async fn abort(args: AbortArgs) -> Result<(), Failure> {
             age(entry.age),
             count(partitions(&entry), "partition")
         );
-        confirm("transactional ID", &args.id, &action)?;
+        confirm(
+            &args.common.client.cluster_name(),
+            "transactional ID",
+            &args.id,
+            &action,
+        )?;
     }
     admin.abort_transaction(&args.id).await?;
     let value = json!({ "transactional_id": args.id, "aborted": true });

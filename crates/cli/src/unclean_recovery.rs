@@ -130,7 +130,12 @@ pub(crate) async fn partition(args: PartitionArgs) -> Result<(), Failure> {
                 ("cluster ID", status.cluster.cluster_id)
             }
         };
-        confirm(noun, &name, "accept possible data loss")?;
+        confirm(
+            &args.common.client.cluster_name(),
+            noun,
+            &name,
+            "accept possible data loss",
+        )?;
     }
     for entry in &mut planned {
         let Ok(plan) = &entry.result else { continue };
@@ -344,7 +349,8 @@ pub(crate) fn cluster(args: &ClusterArgs) -> Result<(), Failure> {
     if !args.yes {
         eprint!("{}", recovered_text(&planned, false));
         let id = &planned.before.cluster_id;
-        confirm("cluster ID", id, "accept possible data loss")?;
+        let target = format!("the cluster of the data directory {}", dir.display());
+        confirm(&target, "cluster ID", id, "accept possible data loss")?;
     }
     let done = recover(false)?;
     print(args.output, &recovered_value(&done, true), || {
@@ -361,7 +367,9 @@ fn failure(error: timberline_broker::Error) -> Failure {
             .next("Stop the broker first: recovery requires exclusive access to the directory.")
             .reason(DATA_DIR_IN_USE),
         Error::Storage(StorageError::Corrupt { .. }) => failure.reason(DATA_DIR_DAMAGED),
-        Error::Refused(_) => failure.next("Nothing was changed; see docs/operating/unclean-recovery.md."),
+        Error::Refused(_) => {
+            failure.next("Nothing was changed; see docs/operating/unclean-recovery.md.")
+        }
         _ => failure,
     }
 }

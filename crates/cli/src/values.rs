@@ -71,6 +71,26 @@ pub(crate) fn parse_pair(text: &str) -> Result<(String, String), String> {
     }
 }
 
+/// Parses a setting of a topic or a queue, and converts a value such as `7d` or `10GiB` to the unit
+/// in the key's name. The broker validates the result.
+pub(crate) fn parse_setting(text: &str) -> Result<(String, String), String> {
+    let (key, value) = parse_pair(text)?;
+    let convert = |item: &str| match key.rsplit('.').next()? {
+        "ms" => {
+            let duration = parse_delay(item).ok()?;
+            let is_exact = duration.subsec_nanos().is_multiple_of(1_000_000);
+            is_exact.then(|| duration.as_millis().to_string())
+        }
+        "bytes" => Some(parse_size(item).ok()?.to_string()),
+        _ => None,
+    };
+    let items = value
+        .split(',')
+        .map(|item| convert(item.trim()).unwrap_or_else(|| item.to_owned()));
+    let value = items.collect::<Vec<_>>().join(",");
+    Ok((key, value))
+}
+
 /// Parses text with the escapes `\n`, `\r`, `\t`, `\0`, `\\` and `\xNN`.
 pub(crate) fn parse_escaped(text: &str) -> Result<Vec<u8>, String> {
     let mut out = Vec::with_capacity(text.len());
@@ -127,8 +147,8 @@ pub(crate) enum From {
     Time(i64),
 }
 
-/// Parses `beginning`, `end`, an offset or a time. A time is RFC 3339 with a zone, `@UNIX_TIME`, or
-/// relative such as `-15m`.
+/// Parses `beginning`, `end`, an offset or a time. A time is a date, RFC 3339 with a zone,
+/// `@UNIX_TIME`, or relative such as `-15m`.
 pub(crate) fn parse_from(text: &str) -> Result<From, String> {
     match text {
         "beginning" | "earliest" | "start" => return Ok(From::Beginning),
@@ -186,9 +206,11 @@ fn parse_time(text: &str, now: SystemTime, alternatives: &str) -> Result<i64, St
             .map_err(|error| format!("`{text}`: expected a relative time such as -15m: {error}"))?;
         return Ok(unix_ms(now).saturating_sub(i64::try_from(ago.as_millis()).unwrap_or(i64::MAX)));
     }
-    parse_rfc3339(text).ok_or_else(|| {
+    let midnight =
+        || parse_rfc3339(&format!("{text}T00:00Z")).filter(|_| text.len() == "YYYY-MM-DD".len());
+    parse_rfc3339(text).or_else(midnight).ok_or_else(|| {
         format!(
-            "`{text}` is not {alternatives}a time: RFC 3339 with a zone (2026-11-23T12:00:00Z, 2026-11-23T13:00:00+01:00), @UNIX_TIME, or a relative time (-15m)"
+            "`{text}` is not {alternatives}a time: a date in UTC (2026-11-23), RFC 3339 with a zone (2026-11-23T12:00:00Z, 2026-11-23T13:00:00+01:00), @UNIX_TIME, or a relative time (-15m)"
         )
     })
 }
@@ -332,7 +354,7 @@ mod tests {
         assert!(parse_point("15m ago").is_ok());
         for text in [
             "2026-12-29 09:24:00",
-            "2026-12-29",
+            "2026-02-30",
             "2026-12-29 09:24 CET",
             "2026-12-29T09:24+1",
             "09:24Z",
@@ -362,6 +384,7 @@ mod tests {
             ("@1700000000ms", From::Time(1_700_000_000)),
             ("@5s", From::Time(5_000)),
             ("@5", From::Time(5)),
+            ("2023-11-14", From::Time(1_699_920_000_000)),
             ("earliest", From::Beginning),
             ("latest", From::End),
             ("2023-11-14T22:13:20Z", From::Time(1_700_000_000_000)),
@@ -376,7 +399,7 @@ mod tests {
             "first",
             "-1",
             "2023-11-14T22:13:20",
-            "2023-11-14",
+            "2023-11",
             "@x",
             "-",
             "1.5",
@@ -414,6 +437,26 @@ mod tests {
         assert!(parse_pair("=b").is_err() && parse_pair("a").is_err());
         assert_eq!(parse_codec("zstd"), Ok(Codec::Zstd));
         assert!(parse_codec("rar").unwrap_err().contains("lz4"));
+    }
+
+    #[test]
+    fn a_setting_is_converted_to_the_unit_of_its_key() {
+        for (text, value) in [
+            ("retention.ms=7d", "604800000"),
+            ("retention.ms=1h30m", "5400000"),
+            ("retention.bytes=10GiB", "10737418240"),
+            ("share.retry.backoff.ms=500,1s, 1m", "500,1000,60000"),
+            // The others are unchanged.
+            ("retention.ms=-1", "-1"),
+            ("retention.ms=", ""),
+            ("retention.ms=6M", "6M"),
+            ("retention.ms=500us", "500us"),
+            ("retention.ms=1GiB", "1GiB"),
+            ("retention.bytes=7d", "7d"),
+            ("cleanup.policy=compact, delete", "compact, delete"),
+        ] {
+            assert_eq!(parse_setting(text).unwrap().1, value, "{text}");
+        }
     }
 
     #[test]

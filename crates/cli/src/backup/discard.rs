@@ -33,6 +33,7 @@ pub(super) async fn run(args: DiscardArgs) -> Result<(), Failure> {
             "restore point",
         );
         confirm(
+            &args.common.client.cluster_name(),
             "word",
             "discard",
             &format!("permanently give up {unpinned}"),

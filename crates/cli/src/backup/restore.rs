@@ -175,7 +175,12 @@ pub(crate) async fn rollback(args: RollbackArgs) -> Result<(), Failure> {
     });
     select(&mut request, &planned)?;
     if !args.yes {
-        confirm("word", "rollback", "replace all topics and positions")?;
+        confirm(
+            &options.follow.common.client.cluster_name(),
+            "word",
+            "rollback",
+            "replace all topics and positions",
+        )?;
     }
     if !args.force {
         let saved = save_present_state(&admin).await.map_err(|failure| {

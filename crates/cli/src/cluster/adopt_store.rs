@@ -55,7 +55,12 @@ pub(super) async fn run(args: AdoptArgs) -> Result<(), Failure> {
     if args.accept_loss && !args.yes && !args.dry_run {
         let planned = admin.adopt_store(true, true).await?;
         eprint!("{}", summary(&planned));
-        confirm("URL", &planned.url, "give up what it lacks")?;
+        confirm(
+            &args.common.client.cluster_name(),
+            "URL",
+            &planned.url,
+            "give up what it lacks",
+        )?;
     }
     let store = admin.adopt_store(args.accept_loss, args.dry_run).await?;
     let value = json!({

@@ -116,7 +116,12 @@ pub(super) async fn run(args: LevelArgs) -> Result<(), Failure> {
     if args.raise.is_some_and(|target| target != before) {
         if !args.yes && target > before {
             eprintln!("{}", changes(&ahead, &affected));
-            confirm("level", &target.to_string(), "raise it permanently")?;
+            confirm(
+                &args.common.client.cluster_name(),
+                "level",
+                &target.to_string(),
+                "raise it permanently",
+            )?;
         }
         level = admin.set_feature_level(target).await?;
     }

@@ -337,7 +337,12 @@ pub(super) async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     }
     if !args.dry_run {
         if !args.yes {
-            confirm("group ID", &args.group, "delete the group and its offsets")?;
+            confirm(
+                &args.common.client.cluster_name(),
+                "group ID",
+                &args.group,
+                "delete the group and its offsets",
+            )?;
         }
         admin.delete_group(&args.group).await?;
     }
@@ -376,6 +381,7 @@ async fn delete_offsets(
     if !args.dry_run {
         if !args.yes {
             confirm(
+                &args.common.client.cluster_name(),
                 "group ID",
                 &args.group,
                 &format!("delete its offsets for {topic}"),

@@ -50,7 +50,12 @@ pub(super) async fn repair(args: RepairArgs) -> Result<(), Failure> {
             if !args.yes {
                 let offsets = count(repair.offsets, "committed offset");
                 let action = format!("repair the group, keeping {offsets}");
-                confirm("group ID", &group, &action)?;
+                confirm(
+                    &args.common.client.cluster_name(),
+                    "group ID",
+                    &group,
+                    &action,
+                )?;
             }
             repair = admin.repair_group(&group, false).await?;
         }

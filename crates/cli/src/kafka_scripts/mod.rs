@@ -1,5 +1,5 @@
 //! Replacements for the scripts of Kafka that containers use for health checks, set-up and trials.
-//! The binary acts as one of them if a link gives it that name. See `docs/migrating/kafka-image.md`.
+//! The binary acts as one of them if a link gives it that name. See `docs/reference/kafka-image.md`.
 //!
 //! Options, results and the exit status 1 for a failure follow Kafka's, because callers depend on
 //! them. Errors have Timberline's format, and APIs are listed without their names.

@@ -399,6 +399,7 @@ pub(super) async fn discard(args: DiscardArgs) -> Result<(), Failure> {
     if !args.yes && !args.dead_letter {
         confirm_for(
             &admin,
+            &args.common.client.cluster_name(),
             std::slice::from_ref(&at.topic),
             ("queue", queue),
             "finish these records without processing them",

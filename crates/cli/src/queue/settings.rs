@@ -15,7 +15,7 @@ use crate::complete::{queues, topics};
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
-use crate::values::{From, parse_duration, parse_from, parse_pair};
+use crate::values::{From, parse_duration, parse_from, parse_setting};
 
 const ATTEMPTS: &str = "share.delivery.count.limit";
 const BACKOFF: &str = "share.retry.backoff.ms";
@@ -45,7 +45,7 @@ struct SettingArgs {
     #[arg(long, value_parser = ["key", "none"])]
     order: Option<String>,
     /// Any setting by its name; repeatable.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_setting)]
     set: Vec<(String, String)>,
 }
 

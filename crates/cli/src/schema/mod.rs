@@ -324,14 +324,17 @@ async fn delete(args: &DeleteArgs) -> Result<(), Failure> {
     if !args.yes {
         let how = if args.permanent { "permanently " } else { "" };
         let what = args.version.map_or("", |_| " a version");
-        let place = match &api {
-            Api::Outside(_, url) => format!(" at {}", url.origin().ascii_serialization()),
-            Api::Cluster(_) => String::new(),
+        let target = match &api {
+            Api::Outside(_, url) => {
+                format!("the registry at {}", url.origin().ascii_serialization())
+            }
+            Api::Cluster(_) => args.common.admin.client.cluster_name(),
         };
         confirm(
+            &target,
             "subject",
             &args.subject,
-            &format!("{how}delete{what}{place}"),
+            &format!("{how}delete{what}"),
         )?;
     }
     let path = args.version.map_or_else(

@@ -85,12 +85,13 @@ pub(super) async fn for_each(
 /// Asks for the name of one topic, or lists several and asks for their number.
 pub(super) async fn confirm_all(
     admin: &Admin,
+    target: &str,
     names: &[String],
     action: &str,
 ) -> Result<(), Failure> {
     match names {
         [] => Ok(()),
-        [name] => confirm_for(admin, names, ("topic's name", name), action).await,
+        [name] => confirm_for(admin, target, names, ("topic's name", name), action).await,
         _ => {
             let _ = writeln!(
                 stderr(),
@@ -100,6 +101,7 @@ pub(super) async fn confirm_all(
             );
             confirm_for(
                 admin,
+                target,
                 names,
                 ("number of topics", &names.len().to_string()),
                 action,

@@ -10,6 +10,7 @@ use timberline_client::{
 
 use super::tier;
 use crate::output::{columns, key_values};
+use crate::partition::brokers;
 use crate::values::{count, show_size};
 
 /// All partitions, with their state if the leader reported it.
@@ -20,6 +21,34 @@ fn partitions_of(topic: &TopicDescription) -> Vec<(Option<&PartitionState>, &Par
     };
     let infos = topic.topic.partitions.iter();
     infos.map(|info| (state(info.partition), info)).collect()
+}
+
+/// The replicas that are out of sync, or `None` if the partition has no leader to determine that.
+fn out_of_sync(info: &PartitionInfo) -> Option<Vec<i32>> {
+    let is_lagging = |id: &i32| !info.in_sync.contains(id) || info.offline.contains(id);
+    let lagging = info.replicas.iter().copied().filter(is_lagging);
+    info.leader_id.map(|_| lagging.collect())
+}
+
+fn replication_text(partitions: &[PartitionInfo]) -> String {
+    let states: Vec<_> = partitions.iter().map(out_of_sync).collect();
+    let leaderless = states.iter().filter(|ids| ids.is_none()).count();
+    let lagging = states
+        .iter()
+        .flatten()
+        .filter(|ids| !ids.is_empty())
+        .count();
+    let problems = [
+        (leaderless, "without a leader"),
+        (lagging, "under-replicated"),
+    ];
+    let problems = problems.into_iter().filter(|(number, _)| *number > 0);
+    let problems =
+        problems.map(|(number, state)| format!("{} {state}", count(number, "partition")));
+    match leaderless + lagging {
+        0 => "all replicas in sync".to_owned(),
+        _ => problems.collect::<Vec<_>>().join(", "),
+    }
 }
 
 pub(super) fn description_value(storage: &TopicStorage) -> Value {
@@ -87,6 +116,7 @@ pub(super) fn description_table(storage: &TopicStorage, wide: bool) -> String {
         ("topic", topic.topic.name.clone()),
         ("id", topic.topic.topic_id.to_string()),
         ("replicas", topic.topic.replication_factor.to_string()),
+        ("state", replication_text(&topic.topic.partitions)),
         ("offsets", sum(offsets.to_string())),
         ("size", sum(show_size(size))),
     ];
@@ -117,6 +147,12 @@ pub(super) fn description_table(storage: &TopicStorage, wide: bool) -> String {
                 cell(&|state| show_size(state.size_bytes)),
                 cell(&|state| state.segments.to_string()),
                 cell(&|state| damaged(state).to_string()),
+                brokers(&info.replicas),
+                match out_of_sync(info) {
+                    None => "unknown".to_owned(),
+                    Some(ids) if ids.is_empty() => "-".to_owned(),
+                    Some(ids) => brokers(&ids),
+                },
             ]
         })
         .collect();
@@ -129,8 +165,10 @@ pub(super) fn description_table(storage: &TopicStorage, wide: bool) -> String {
         "SIZE",
         "SEGMENTS",
         "DAMAGED",
+        "REPLICAS",
+        "OUT OF SYNC",
     ];
-    let mut text = format!("{head}\n{}", columns(&headers, &headers, rows));
+    let mut text = format!("{head}\n{}", columns(&headers, &headers[..8], rows));
     if !storage.tier.is_empty() {
         text += &tier::table(&storage.tier);
     }

@@ -103,6 +103,7 @@ pub(super) async fn run(args: SkipLostArgs) -> Result<(), Failure> {
             eprint!("{}", table(&lost, "LOST"));
             confirm_for(
                 &admin,
+                &args.common.client.cluster_name(),
                 &[topic.to_owned()],
                 ("topic's name", topic),
                 "permanently give up these records",

@@ -497,3 +497,43 @@ fn invalid_brokers_for_a_partition_are_rejected_immediately() {
     let listed = broker.run(&["broker", "list"]).ok().out;
     assert_eq!(listed, broker.run(&["cluster", "brokers"]).ok().out);
 }
+
+#[test]
+fn settings_accept_units() {
+    let broker = Broker::start();
+    broker
+        .run(&["topic", "create", "t", "-c", "retention.ms=7d"])
+        .ok();
+    let set = |setting| broker.run(&["topic", "config", "t", "--set", setting]);
+    let table = set("retention.bytes=1GiB").ok().out;
+    for (key, value) in [
+        ("retention.ms ", "604800000"),
+        ("retention.bytes ", "1073741824"),
+    ] {
+        let row = table.lines().find(|row| row.starts_with(key)).unwrap();
+        assert_eq!(
+            Vec::from_iter(row.split_whitespace())[1..],
+            [value, "topic"]
+        );
+    }
+    set("retention.ms=6M").fails(1, &["INVALID_CONFIG"]);
+}
+
+#[test]
+fn topic_describe_shows_the_replicas_that_are_out_of_sync() {
+    let mut trio = crate::trio::Trio::start(&[]);
+    trio.wait_healthy(&|_| {});
+    let run =
+        |trio: &crate::trio::Trio, args: &[&str]| crate::harness::run(trio.command(args), b"");
+    run(&trio, &["topic", "create", "t", "-r", "3"]).ok();
+    let wait_until = |trio: &crate::trio::Trio, state: &str, replicas: &str| {
+        crate::harness::wait_for(state, || {
+            let table = run(trio, &["topic", "describe", "t"]).out;
+            let last = table.split_whitespace().last();
+            (table.contains(state) && last == Some(replicas)).then_some(())
+        });
+    };
+    wait_until(&trio, "all replicas in sync", "-");
+    trio.kill(3);
+    wait_until(&trio, "1 partition under-replicated", "3");
+}

@@ -53,6 +53,21 @@ fn a_command_uses_a_profile_or_the_variables_but_not_both() {
             expected
         );
     }
+    for line in [
+        "--profile b topic list",
+        &format!("-b {} topic list", b.grpc()),
+    ] {
+        assert_eq!(
+            run(&format!("{line} -o json"), &[]).ok().json()[0]["name"],
+            "b"
+        );
+    }
+    run("--profile b server", &[]).fails(2, &["--profile"]);
+    let at_a = format!("This changes the cluster a at {}.", a.grpc());
+    run("topic delete a", &[]).fails(1, &[&at_a, "nothing was changed"]);
+    // The flag overrides the profile, whose name would then mislead.
+    let line = format!("topic delete b --profile a -b {}", b.grpc());
+    run(&line, &[]).fails(1, &[&format!("This changes the cluster at {}.", b.grpc())]);
     run("topic list", &[at_b, named_b]).fails(2, &["both"]);
     run("topic list", &[("TIMBERLINE_USER", "x")]).fails(2, &["profile a does not apply"]);
     b.run(&["queue", "create", "b", "--dead-letters", "dead"])

@@ -520,7 +520,8 @@ sections! {
         rest_avro_encoding: Maybe<AvroEncoding> = Maybe(None);
         /// Create a missing topic when a client requests it and allows automatic creation.
         auto_create_topics: bool = true;
-        /// Default number of partitions for a new topic.
+        /// Number of partitions of a topic that a Kafka client creates automatically or without a
+        /// count. `timberline topic create` takes `--partitions` instead.
         partitions: i32 = 3, 1 => 20_000;
         /// How long a group's first rebalance waits for more members after the latest join.
         first_rebalance_delay: Span = Span(500), Span(0) => Span(60 * SECOND);
