@@ -4,7 +4,7 @@ export async function delays(page, open, { timberline, ok, HOSTILE }) {
   timberline(["topic", "create", "reminders", "-p", "1"]);
   timberline(["delay", "enable", "reminders"]);
   timberline(["produce", "reminders", "--delay", "1h"], HOSTILE);
-  await open("topics/reminders");
+  await open("topics/reminders?tab=scheduled");
   await page.shows("1 record will move", ".scheduled");
   await page.run(() => document.querySelector(".scheduled tbody a").click());
   await page.shows(HOSTILE, "dialog[open]");

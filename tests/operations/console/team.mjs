@@ -232,6 +232,21 @@ async function followsARemedy(alice) {
   ok("a diagnosis opens the action of its remedy");
 }
 
+// Carol sees the pages that offer actions to Alice and the administrator, and may read the group but not its topics.
+async function offersOnlyPermittedActions(browser) {
+  run("user create carol --password-stdin", PASSWORD);
+  run("acl add carol describe cluster topic:*");
+  run("acl add carol read group:team-*");
+  const { page, url } = await User.logIn(browser, http(1), "carol", PASSWORD);
+  for (const [path, text] of [["topics", "salaries"], ["topics/salaries", "not shown"], ["groups/team-b", "Next: "], ["brokers/2", "Roles"], ["backup", "Backup"]]) {
+    await page.go(`${url}#/${path}`);
+    await page.shows(text);
+    assert.deepEqual(await page.run(() => [...document.querySelectorAll("main button:not(.sort, .tabs *)")].map((one) => one.textContent)), [], path);
+  }
+  await page.send("Page.close");
+  ok("a user is offered no action that the ACLs forbid");
+}
+
 async function showsTheWholeSize(alice) {
   run("topic create team-tiered -r 1 -c remote.storage.enable=true -c segment.bytes=1048576 -c local.retention.bytes=0");
   run("produce team-tiered --file -", "x".repeat(4 << 20));
@@ -291,6 +306,7 @@ try {
   for (const { page } of [alice, admin]) assert.deepEqual(page.problems.filter((text) => !text.startsWith("Failed to load resource")), []);
   await previewsAreExact(alice);
   await followsARemedy(alice);
+  await offersOnlyPermittedActions(browser);
   await showsTheWholeSize(alice);
   await otherOrigin(admin);
   audited();

@@ -137,12 +137,17 @@ async function keyboard(page) {
     if (await page.run(() => document.activeElement.textContent === "payments")) break;
   }
   await page.key("Enter");
-  await page.shows("Partitions");
+  await page.shows("Consumer groups");
   assert.match(await page.run(() => location.hash), /topics\/payments$/);
   ok("keyboard: pages by number, the filter by /, help by ?, links by Tab and Enter");
 }
 
 async function pages(page, url) {
+  await page.go(url("racks"));
+  await page.shows("internal topic");
+  assert.doesNotMatch(await page.text(), /__\w/);
+  ok("racks: internal topics are collapsed");
+
   await page.go(url("topics"));
   await page.shows("orders");
   await until("a rate", () => page.run(() => document.querySelectorAll(".spark svg").length > 0));
@@ -150,7 +155,15 @@ async function pages(page, url) {
   ok("topics: sparklines and the worst group");
 
   await page.go(url("topics/orders"));
-  await page.shows("Records per second");
+  await page.shows("Scanned");
+  for (const [tab, text] of [["groups", "billing"], ["settings", "retention.ms"], ["partitions", "Records per second"]]) {
+    assert.equal((await page.text()).includes(text), false, text);
+    assert.ok(await page.run((tab) => document.querySelector(`.tabs [name=${tab}]`).getBoundingClientRect().bottom < innerHeight, tab));
+    await page.run((tab) => document.querySelector(`.tabs [name=${tab}]`).click(), tab);
+    await page.shows(text);
+  }
+  assert.match(await page.run(() => location.hash), /tab=partitions/);
+  ok("topic: groups, settings and partitions are one click from the top");
   await until("all replicas say how far they are", async () => (await page.run(() => document.querySelectorAll(".matrix .number").length)) === 18);
   const leaders = told("topic", "describe", "orders").partitions.map((one) => one.leader);
   const shown = await page.run(() => [...document.querySelectorAll(".matrix tbody tr")].map((row) => [...row.querySelectorAll("td")].find((one) => one.querySelector(".leader"))?.dataset.label));
@@ -321,7 +334,7 @@ async function writes() {
   await until("broker 1 serves", () => fetch(`http://${http(1)}/readyz`).then((answer) => answer.ok, () => false), 60_000);
   const page = await browser.page();
   await page.size(1280, 860);
-  await page.go(`http://${http(1)}/console/#/topics/payments`);
+  await page.go(`http://${http(1)}/console/#/topics/payments?tab=produce`);
   await page.shows("Produce a record");
   await page.run((value) => {
     document.querySelector(".produce textarea").value = value;
@@ -329,7 +342,12 @@ async function writes() {
   }, "from the console");
   await page.shows("Written: partition");
   assert.match(timberline(["consume", "payments", "--until-end", "--from", "beginning"]), /from the console/);
-  ok("enabled: a record from the form is in the topic");
+  await page.run(() => document.querySelector(".tabs [name=records]").click());
+  await page.shows("from the console");
+  ok("enabled: a record from the form is in the topic and in the list");
+  const colours = await page.run(() => ["Configure", "Delete"].map((name) =>
+    getComputedStyle([...document.querySelectorAll("button")].find((one) => one.textContent === name)).backgroundColor));
+  assert.notEqual(...colours);
 
   await page.go(`http://${http(1)}/console/#/brokers/3`);
   await page.shows("drain this broker");
@@ -364,7 +382,7 @@ async function pictures(page, url) {
   await sleep(2500);
   await save(page, "console-racks");
   await open(page, url, "topics/orders");
-  await page.shows("Records per second");
+  await page.shows("Scanned");
   await page.run(() => document.querySelector(".browser form").requestSubmit());
   await sleep(2500);
   await save(page, "console-topic");

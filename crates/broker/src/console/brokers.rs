@@ -13,7 +13,7 @@ use super::Console;
 use super::history::{History, SAMPLE_MS, Series};
 use super::request::WritePermit;
 use super::response::{encoded, json};
-use timberline_node::Overview;
+use timberline_node::{Operation, Overview, Resource};
 use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{Broker, BrokerState};
 
@@ -99,7 +99,7 @@ impl Card {
                 .filter(|address| !address.is_empty())
                 .cloned()
                 .collect(),
-            version: address(env!("CARGO_PKG_VERSION"), &broker.version),
+            version: address(timberline_node::version::current(), &broker.version),
             writable: status.map(|entry| entry.writable),
             started_at_ms: sampled.map(|entry| entry.started_at_ms),
             disk_free_bytes: status.and_then(|entry| entry.disk_free_bytes),
@@ -266,7 +266,7 @@ pub(super) async fn details(
     Ok(BrokerPage {
         tasks: super::health::tasks(status.health.clone()),
         me: cluster.me(),
-        write: cluster.config().console.write,
+        write: cluster.config().console.write && cluster.may(Operation::Alter, Resource::Cluster),
         sample_ms: SAMPLE_MS,
         broker: card,
         charts: charts(&history, id),

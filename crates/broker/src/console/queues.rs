@@ -110,7 +110,12 @@ pub(super) async fn details(cluster: &Overview, id: &str) -> Result<Value, ApiEr
     let (mut queue, entries) = (queue?, config.unwrap_or_default().entries);
     let mut page = summary(&queue);
     page["me"] = cluster.me().into();
-    page["may_change"] = cluster.may(Operation::Read, Resource::Group(id)).into();
+    let may_read = |resource| cluster.may(Operation::Read, resource);
+    let reads_a_topic = queue
+        .partitions
+        .iter()
+        .any(|at| may_read(Resource::Topic(&at.topic)));
+    page["may_change"] = (may_read(Resource::Group(id)) && reads_a_topic).into();
     page["explanation"] = explanation;
     page["partitions_count"] = queue.partitions.len().into();
     if queue.partitions.len() > PARTITIONS_MAX {

@@ -14,6 +14,10 @@ const REQUIRED = { required: true };
 /** @type {(context: Context, name: string, define: () => import("./dialog.js").Action) => Button} */
 const button = (context, name, define) => context.visitor.write && h("button", { type: "button", onclick: () => openAction(define(), context) }, name);
 
+/** The button of an action that can lose records or positions. @type {typeof button} */
+const destructive = (context, name, define) => context.visitor.write
+  && h("button", { type: "button", class: "destructive", onclick: () => openAction({ ...define(), isDestructive: true }, context) }, name);
+
 /** @type {(context: Context) => Button} */
 export const createTopic = (context) => button(context, "Create topic", () => ({
   name: "create-topic",
@@ -36,7 +40,7 @@ export const configureTopic = (context, topic, name = "Configure", lines = "") =
 }));
 
 /** @type {(context: Context, topic: string) => Button} */
-export const deleteTopic = (context, topic) => button(context, "Delete", () => ({
+export const deleteTopic = (context, topic) => destructive(context, "Delete", () => ({
   name: "delete-topic",
   title: `Delete ${topic}`,
   given: { topic },
@@ -45,7 +49,7 @@ export const deleteTopic = (context, topic) => button(context, "Delete", () => (
 }));
 
 /** @type {(context: Context, group: string, topics: string[], partition?: number) => Button} */
-export const resetOffsets = (context, group, topics, partition) => button(context, "Reset offsets", () => ({
+export const resetOffsets = (context, group, topics, partition) => destructive(context, "Reset offsets", () => ({
   name: "reset-offsets",
   title: `Reset the offsets of ${group}`,
   given: { group },
@@ -68,7 +72,7 @@ export function alterJob(context, queue, { topic, partition, offset, state }, th
   const outcomes = [["discard", "finish it without a copy"], ["dead_letter", "copy it to the dead-letter topic"]];
   return [
     ["retrying", "locked"].includes(state) && button(context, "Retry", () => ({ name: "alter-job", title: "Retry a job", given, then })), " ",
-    button(context, "Discard", () => ({ name: "alter-job", title: "Discard a job", given, then, fields: { change: choice("How", outcomes) } })),
+    destructive(context, "Discard", () => ({ name: "alter-job", title: "Discard a job", given, then, fields: { change: choice("How", outcomes) } })),
   ];
 }
 
@@ -86,7 +90,7 @@ export const redrive = (context, queue, then) => button(context, "Redrive", () =
 }));
 
 /** @type {(context: Context, name: string, point: number | undefined, pinned: boolean) => Button} */
-export const pinPoint = (context, name, point, pinned) => button(context, name, () => ({ name: "pin-point", title: name, given: { point, pinned } }));
+export const pinPoint = (context, name, point, pinned) => (pinned ? button : destructive)(context, name, () => ({ name: "pin-point", title: name, given: { point, pinned } }));
 
 /** @type {(context: Context) => Button} */
 export const pinByNumber = (context) => button(context, "Pin an older point", () => ({

@@ -63,7 +63,7 @@ function roles(data, context) {
     h("table", { class: "stack" },
       h("thead", null, h("tr", null, ["partition", "role", "term", "committed / last index", "offsets", "size"].map((name) => h("th", { scope: "col" }, name)))),
       h("tbody", null, data.roles.map((one) => h("tr", { key: `${one.topic}/${one.partition}` },
-        h("th", { scope: "row" }, h("a", { href: context.href("topics", one.topic) }, `${one.topic} / ${one.partition}`)),
+        h("th", { scope: "row" }, h("a", { href: `${context.href("topics", one.topic)}?tab=partitions` }, `${one.topic} / ${one.partition}`)),
         h("td", { "data-label": "role" }, one.leads ? h("b", null, "leader") : one.leader === null ? h("span", { class: "badge bad" }, "? no leader") : h("span", { class: "quiet" }, `follows ${one.leader}`)),
         h("td", { "data-label": "term" }, count(one.term)),
         h("td", { "data-label": "committed / last index" }, `${count(one.commit_index)} / ${count(one.last_index)}`),

@@ -10,6 +10,7 @@ import { table } from "./table.js";
  * @property {string} title
  * @property {object} [given] The arguments that the form does not ask for.
  * @property {Record<string, import("./fields.js").Field>} [fields]
+ * @property {boolean} [isDestructive]
  * @property {string} [typed] What the user must type to confirm.
  * @property {(request: any) => void} [then] Runs when the dialog closes after the change.
  * @typedef {{ summary: string, columns: string[], rows: unknown[][], warnings: string[], errors: string[], command: string }} Report
@@ -28,7 +29,7 @@ const describe = ({ summary, columns, rows, warnings, errors, command }) => [
  * @param {Action} action
  * @param {import("./parts.js").Context} context
  */
-export function openAction({ name, title, given, fields = {}, typed, then }, context) {
+export function openAction({ name, title, given, fields = {}, isDestructive, typed, then }, context) {
   const dialog = h("dialog", { class: "action", "aria-label": title });
   const problem = h("div", { role: "alert" });
   const entries = Object.entries(fields);
@@ -60,7 +61,7 @@ export function openAction({ name, title, given, fields = {}, typed, then }, con
     const request = { ...given, ...Object.fromEntries(entries.map(([key, field]) => [key, field.read()])) };
     const report = await context.post(`actions/${name}`, request);
     const check = typed !== undefined && h("input", { autocomplete: "off", spellcheck: "false" });
-    const buttons = [report.confirmed !== null && h("button", null, "Confirm"), entries.length > 0 && button("Back", edit), button("Cancel", close)];
+    const buttons = [report.confirmed !== null && h("button", { class: isDestructive && "destructive" }, "Confirm"), entries.length > 0 && button("Back", edit), button("Cancel", close)];
     step([describe(report), check && label(`Type ${typed} to confirm`, check)], buttons, async () => {
       if (check && check.value !== typed) throw new Error("The name does not match. Nothing was changed.");
       const result = await context.post(`actions/${name}`, { ...request, confirmed: report.confirmed }).catch((error) => {

@@ -11,18 +11,20 @@ export function recordLink({ topic, partition, offset }, context) {
 
 /**
  * The actions and pages for a finding's remedies.
- * @param {{ remedies: string[], partitions: { topic: string, partition: number }[] }} finding
- * @param {{ id: string, may_reset?: boolean }} group
+ * @param {{ remedies: string[], may_configure: boolean, partitions: { topic: string, partition: number }[] }} finding
+ * @param {{ id: string, may_reset?: boolean, readable_topics?: string[] }} group
  * @param {import("./parts.js").Context} context
  */
-function remedyLinks({ remedies, partitions }, group, context) {
+function remedyLinks({ remedies, may_configure, partitions }, group, context) {
   const has = (...names) => names.some((name) => remedies.includes(`REMEDY_${name}`));
   const state = has("LIST_RETRYING_JOBS") ? "retrying" : has("LIST_LOCKED_JOBS") ? "locked" : "";
   const topics = partitions.map((at) => at.topic);
+  const readable = topics.filter((topic) => group.readable_topics?.includes(topic));
   const link = (page, text) => h("a", { href: context.href(page) }, text);
   return [
-    has("SEEK") && group.may_reset && resetOffsets(context, group.id, topics, partitions.length === 1 ? partitions[0].partition : undefined),
-    has("CHANGE_RETENTION") && topics.length > 0 && configureTopic(context, topics[0], "Change the retention", "retention.ms="),
+    has("SEEK") && group.may_reset && (topics.length === 0 || readable.length > 0)
+      && resetOffsets(context, group.id, readable, partitions.length === 1 ? partitions[0].partition : undefined),
+    has("CHANGE_RETENTION") && may_configure && configureTopic(context, topics[0], "Change the retention", "retention.ms="),
     (state !== "" || has("LIST_JOBS", "RETRY_JOB", "DISCARD_JOB")) && h("button", { onclick: () => showJobs(state) }, "Go to the jobs"),
     has("END_TRANSACTION") && link("transactions", "Open transactions"),
     context.visitor.sees_cluster && [has("CHANGE_ACCESS") && link("access", "ACLs and quotas"), has("CHECK_CLUSTER") && link("racks", "Cluster health")],

@@ -79,11 +79,13 @@ function partitions(data, context) {
 }
 
 export function renderOne(data, context) {
+  const uncommitted = data.partitions.filter((one) => one.committed === null && one.lag === null).length;
   return [
-    h("div", { class: "strip title" }, h("h1", null, data.id, state(data.state)), data.may_reset && resetOffsets(context, data.id, data.partitions.map((one) => one.topic))),
+    h("div", { class: "strip title" }, h("h1", null, data.id, state(data.state)), data.may_reset && resetOffsets(context, data.id, data.readable_topics)),
     explanation(data, context),
     h("dl", { class: "facts" }, fact("lag", lag(data.lag, data.lag_ms)), fact("members", count(data.members.length)), fact("assignor", data.assignor || "–"), fact("epoch", count(data.epoch)),
       fact("coordinator", brokerLink(data.coordinator, context))),
+    uncommitted > 0 && h("p", { class: "quiet" }, `The lag of ${many(uncommitted, "partition")} without a committed offset is unknown.`),
     h("div", { class: "charts" }, chart("Lag in records", data.lag_chart, count, data.sample_ms, "lag"), chart("Lag in time", data.lag_ms_chart, span, data.sample_ms, "lag")),
     members(data, context),
     partitions(data, context),

@@ -10,6 +10,7 @@ import { h } from "./dom.js";
  * @property {(...parts: string[]) => string} href
  * @property {(changes: Record<string, unknown>) => void} remember Changes the URL's parameters.
  * @property {(changes: Record<string, unknown>) => void} set Also reloads the page's data.
+ * @property {() => void} again Draws the page again.
  * @property {(path: string, signal?: AbortSignal) => Promise<any>} get
  * @property {(path: string, body: object) => Promise<any>} post
  */
@@ -29,3 +30,21 @@ export const notices = (kind, texts) => [texts.slice(0, 5).map((text) => h("p", 
 
 /** @type {(id: number, context: Context) => Element | string} */
 export const brokerLink = (id, context) => (context.visitor.sees_cluster ? h("a", { href: context.href("brokers", String(id)) }, `broker ${id}`) : `broker ${id}`);
+
+/**
+ * Shows one panel at a time. The others stay in the page, and so keep their state.
+ * @param {[name: string, title: string, content: unknown][]} panels The first is the default.
+ * @param {Context} context
+ */
+export function tabs(panels, context) {
+  const [selected] = panels.find(([name]) => name === context.query.get("tab")) ?? panels[0];
+  const open = (name) => () => {
+    context.remember({ tab: name !== panels[0][0] && name });
+    context.again();
+  };
+  return [
+    h("div", { class: "tabs", key: "tabs" }, panels.map(([name, title]) =>
+      h("button", { type: "button", key: name, name, "aria-pressed": String(name === selected), onclick: open(name) }, title))),
+    panels.map(([name, , content]) => h("div", { class: "panel", key: `panel ${name}`, hidden: name !== selected }, content)),
+  ];
+}

@@ -2,6 +2,7 @@
 
 import { h, show } from "./dom.js";
 import { count } from "./format.js";
+import { reloadRecords } from "./records.js";
 
 export function form(data, context) {
   const key = h("input", { name: "key", autocomplete: "off", "aria-label": "key", placeholder: "no key" });
@@ -20,6 +21,7 @@ export function form(data, context) {
     try {
       const done = await context.post(`topics/${encodeURIComponent(data.name)}/records`, body);
       show(outcome, `Written: partition ${done.partition}, offset ${count(done.offset)}. Edit the record to write another.`);
+      reloadRecords();
     } catch (error) {
       isSent = false;
       show(outcome, h("b", { class: "bad" }, error.message));

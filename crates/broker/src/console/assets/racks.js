@@ -17,12 +17,11 @@ const STATE = {
 
 export function chip(topic, [number, role, state], context) {
   const words = `${topic} / ${number}: ${role}, ${STATE[state]}`;
-  return h(context ? "a" : "span", { class: `chip ${role} ${state}`, href: context?.href("topics", topic), role: !context && "img", title: words, "aria-label": words },
+  return h(context ? "a" : "span", { class: `chip ${role} ${state}`, href: context && `${context.href("topics", topic)}?tab=partitions`, role: !context && "img", title: words, "aria-label": words },
     number, SIGN[state] && h("i", null, SIGN[state]));
 }
 
 const internal = (topic) => topic.startsWith("__");
-const well = (chips) => chips.every(([, , state]) => state === "ok");
 
 function troubles({ health, racks }) {
   const found = [];
@@ -82,20 +81,22 @@ export function badges(broker) {
 
 function card(broker, context) {
   const facts = (name, value) => value !== undefined && h("div", null, h("dt", null, name), h("dd", null, value));
-  const shown = broker.topics.filter(([topic, chips]) => !internal(topic) || !well(chips));
-  const hidden = broker.topics.filter(([topic, chips]) => internal(topic) && well(chips));
+  const hosted = ([topic, chips]) => h("div", { class: "hosted", key: topic },
+    h("a", { class: "topic", href: context.href("topics", topic) }, topic),
+    h("span", { class: "chips" }, chips.map((one) => chip(topic, one, context))));
+  const collapsed = broker.topics.filter(([topic]) => internal(topic));
+  const unhealthy = collapsed.flatMap(([, chips]) => chips).filter(([, , state]) => state !== "ok").length;
   return h("article", { class: broker.live ? "card" : "card down", key: `broker ${broker.id}`, "data-broker": broker.id },
     h("h3", null, h("a", { href: context.href("brokers", String(broker.id)) }, `Broker ${broker.id}`), badges(broker)),
     h("dl", { class: "facts" },
       facts("leads", count(broker.leads)), facts("replicas", count(broker.replicas)),
       broker.lagging > 0 && facts("lagging", h("b", { class: "warn" }, `! ${count(broker.lagging)}`)),
       facts("sync p99", broker.sync_p99_ms === undefined ? undefined : span(broker.sync_p99_ms)), facts("disk", disk(broker))),
-    shown.map(([topic, chips]) => h("div", { class: "hosted", key: topic },
-      h("a", { class: "topic", href: context.href("topics", topic) }, topic),
-      h("span", { class: "chips" }, chips.map((one) => chip(topic, one, context))))),
-    hidden.map(([topic, chips]) => h("div", { class: "hosted quiet", key: topic },
-      h("a", { class: "topic", href: context.href("topics", topic) }, topic),
-      `leads ${chips.filter(([, role]) => role === "leader").length} of ${chips.length}, all in sync`)));
+    broker.topics.filter(([topic]) => !internal(topic)).map(hosted),
+    collapsed.length > 0 && h("details", { class: "internal", key: "internal topics" },
+      h("summary", { class: "quiet" }, `${many(collapsed.length, "internal topic")}, `,
+        unhealthy === 0 ? "all in sync" : h("b", { class: "warn" }, `${many(unhealthy, "unhealthy partition")}`)),
+      collapsed.map(hosted)));
 }
 
 function legend() {

@@ -106,7 +106,7 @@ function searchForm(numbers, context) {
       const start = { start: { start: true }, offset: { partition: fields.partition.value, offset: fields.at.value || 0 }, time: { time_ms: timeMs() } }[fields.show.value];
       return new Pager(fields.partition.value === "" ? numbers : [Number(fields.partition.value)], start, filters);
     },
-    hasOptions: [...context.query.keys()].some((name) => name !== "value"),
+    hasOptions: [...context.query.keys()].some((name) => !["value", "tab"].includes(name)),
     rows: [
       h("div", { class: "strip" }, label("value", fields.value), label("fields", fields.where), h("span", { class: "pair" }, label("key", fields.match), fields.key), label("header", fields.header)),
       h("div", { class: "strip" }, label("partition", fields.partition), label("show", fields.show), fields.at, time, label("at most", fields.limit),
@@ -120,6 +120,9 @@ function progress({ scanned, pending, errors, isBackward }) {
   const finished = errors.length > 0 ? `${many(errors.length, "partition")} could not be read` : `reached the ${isBackward ? "beginning" : "end"}`;
   return `Scanned ${many(scanned, "record")}; ${pending.length === 0 ? finished : `more in ${many(pending.length, "partition")}`}.`;
 }
+
+/** Repeats the search of the page's record browser, if it has one. */
+export const reloadRecords = () => document.querySelector(".browser form")?.requestSubmit();
 
 export function browser(data, context) {
   const topic = data.name;
@@ -216,9 +219,8 @@ export function browser(data, context) {
   // Only narrow screens hide the options.
   const options = h("button", { type: "button", class: "options", "aria-expanded": String(form.hasOptions) }, "Search options");
   options.onclick = () => (options.ariaExpanded = String(options.ariaExpanded !== "true"));
-  const skip = () => document.getElementById("details").focus();
   return h("section", { key: `records ${data.id} ${data.partitions_count}`, keep: true, class: "browser" },
-    h("div", { class: "strip title" }, h("h2", null, "Records"), options, h("button", { class: "link", onclick: skip }, "Skip to the details")),
+    h("div", { class: "strip title" }, h("h2", null, "Records"), options),
     h("form", { onsubmit: search }, form.rows, h("div", { class: "strip" }, submit, more, stop, save, status)),
     result, h("p", null, below));
 }

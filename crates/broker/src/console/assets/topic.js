@@ -5,14 +5,14 @@ import { chart } from "./chart.js";
 import { delayFacts, scheduled } from "./delays.js";
 import { h } from "./dom.js";
 import { bytes, count, many, rack, rate } from "./format.js";
-import { brokerLink, fact } from "./parts.js";
+import { brokerLink, fact, tabs } from "./parts.js";
 import { form } from "./produce.js";
 import { browser } from "./records.js";
 import { chip } from "./racks.js";
 import { lag, missingGroups } from "./topics.js";
 
 export const title = (name) => name;
-// The other parameters in the URL belong to the record browser.
+// The other parameters in the URL belong to the tabs and the record browser.
 export const parameters = ["from"];
 
 function cell(topic, row, column) {
@@ -57,15 +57,21 @@ function matrix(data, context) {
       data.from > 0 && page(Math.max(data.from - 100, 0), "before"), last < data.partitions_count && page(last, "further")));
 }
 
-export function settings(entries, name, edit) {
+export function settings(entries, name, edit, open = false) {
   if (entries.length === 0) return h("p", { class: "quiet", key: "settings" }, `The configuration of ${name} is not shown; that requires the describe-configs permission.`);
   const changed = entries.filter((one) => one.changed);
   const row = (one) => h("tr", { key: one.key, class: one.changed ? "changed" : "" },
     h("th", { scope: "row" }, h("code", null, one.key)), h("td", { "data-label": "value" }, h("code", null, one.value), one.changed && h("span", { class: "badge" }, "set")),
     h("td", { "data-label": "description", class: "quiet" }, one.documentation), edit && h("td", null, edit(one)));
-  return h("details", { class: "section", key: "settings" },
+  return h("details", { class: "section", key: "settings", open },
     h("summary", null, h("h2", null, "Configuration"), h("span", { class: "quiet" }, changed.length === 0 ? `no overrides for ${name}` : `${many(changed.length, "key")} set`)),
     h("table", { class: "stack" }, h("tbody", null, changed.map(row), entries.filter((one) => !one.changed).map(row))));
+}
+
+function groups(data, context) {
+  return h("section", null, h("h2", null, "Groups"), missingGroups(data),
+    data.groups.length === 0 ? h("p", { class: "quiet" }, "No sampled group that you may see has committed offsets for this topic.")
+      : h("ul", { class: "plain" }, data.groups.map((one) => h("li", { key: one.group }, h("a", { href: context.href("groups", one.group) }, one.group), " ", lag(one.lag, one.lag_ms)))));
 }
 
 export function render(data, context) {
@@ -79,15 +85,16 @@ export function render(data, context) {
       mayConfigure && configureTopic(context, name), data.may_delete && !internal && deleteTopic(context, name)),
     h("dl", { class: "facts" }, fact("partitions", count(data.partitions_count)), fact("offsets", count(data.records)), fact("size", bytes(data.bytes)),
       fact("records / s", rate(data.rate)), queues?.length !== 0 && fact("queues", queueLinks ?? "unknown"), data.delays && delayFacts(data.delays)),
-    data.may_read ? browser(data, context) : h("p", { class: "notice" }, "The records are not shown; that requires the read permission."),
-    h("dl", { class: "facts", id: "details", tabindex: -1 }, fact("id", h("span", { class: "id" }, data.id))),
-    data.delays?.delay_topic && scheduled(data.delays, context),
-    data.write && form(data, context),
-    chart("Records per second", data.rate_chart, rate, data.sample_ms),
-    h("section", null, h("h2", null, "Groups"), missingGroups(data),
-      data.groups.length === 0 ? h("p", { class: "quiet" }, "No sampled group that you may see has committed offsets for this topic.")
-        : h("ul", { class: "plain" }, data.groups.map((one) => h("li", { key: one.group }, h("a", { href: context.href("groups", one.group) }, one.group), " ", lag(one.lag, one.lag_ms))))),
-    settings(data.config, "this topic", mayConfigure && ((one) => configureTopic(context, name, "Edit", `${one.key}=${one.value}`))),
-    matrix(data, context),
+    tabs([
+      ["records", "Records", data.may_read ? browser(data, context) : h("p", { class: "notice" }, "The records are not shown; that requires the read permission.")],
+      ["groups", "Consumer groups", groups(data, context)],
+      ["settings", "Settings", [
+        settings(data.config, "this topic", mayConfigure && ((one) => configureTopic(context, name, "Edit", `${one.key}=${one.value}`)), true),
+        h("dl", { class: "facts" }, fact("id", h("span", { class: "id" }, data.id))),
+      ]],
+      ["partitions", "Partitions", [matrix(data, context), chart("Records per second", data.rate_chart, rate, data.sample_ms)]],
+      data.delays?.delay_topic && ["scheduled", "Scheduled", scheduled(data.delays, context)],
+      data.write && ["produce", "Produce a record", form(data, context)],
+    ].filter(Boolean), context),
   ];
 }

@@ -26,7 +26,7 @@ function trouble(topic) {
 export function render(data, context) {
   const cell = (label, ...content) => h("td", { "data-label": label }, content);
   return [
-    h("div", { class: "strip title" }, h("h1", null, "Topics"), createTopic(context)),
+    h("div", { class: "strip title" }, h("h1", null, "Topics"), data.may_create && createTopic(context)),
     h("div", { class: "strip" },
       h("label", { class: "check" }, h("input", { type: "checkbox", key: "internal", keep: true, checked: context.query.get("internal") === "true",
         onchange: (event) => context.set({ internal: event.target.checked }) }), " internal topics"),
