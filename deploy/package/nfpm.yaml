@@ -9,16 +9,14 @@ maintainer: Timberline maintainers <maintainers@timberline.invalid>
 description: |
   Replicated, partitioned log broker.
   It stores records durably and serves them to gRPC and Kafka clients.
+  This package contains ${BUILD}.
 license: Apache-2.0
 contents:
   - {src: timberline, dst: /usr/bin/timberline, file_info: {mode: 0755}}
   - {src: timberline.service, dst: /usr/lib/systemd/system/timberline.service, file_info: {mode: 0644}}
   - {src: timberline.toml, dst: /etc/timberline/timberline.toml, type: config|noreplace, file_info: {mode: 0644}}
   - {src: reference.toml, dst: /usr/share/doc/timberline/timberline.toml, file_info: {mode: 0644}}
-  - {src: docs/*.md, dst: /usr/share/doc/timberline/, file_info: {mode: 0644}}
-  - {src: docs/runbook/*.md, dst: /usr/share/doc/timberline/runbook/, file_info: {mode: 0644}}
-  - {src: docs/adr/*.md, dst: /usr/share/doc/timberline/adr/, file_info: {mode: 0644}}
-  - {src: docs/img/*, dst: /usr/share/doc/timberline/img/, file_info: {mode: 0644}}
+  - {src: docs, dst: /usr/share/doc/timberline, type: tree}
   - {src: LICENSE, dst: /usr/share/doc/timberline/copyright, file_info: {mode: 0644}}
   - {src: man/*.1.gz, dst: /usr/share/man/man1/, file_info: {mode: 0644}}
   - {src: timberline.bash, dst: /usr/share/bash-completion/completions/timberline, file_info: {mode: 0644}}
