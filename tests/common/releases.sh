@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
 # Unpacks earlier releases from RELEASES, or builds them from the repository's history. Source this file after packages.sh.
 
+export PREVIOUS_RELEASE=2b2cf35e
+
 # need_release COMMIT: sets RELEASE to the binary of that commit.
 need_release() {
     local home=$TARGET/releases/$1 archive=${RELEASES:-../shared/releases}/timberline-${1:0:7}.xz

@@ -1,0 +1,208 @@
+"""An upgrade and a downgrade, broker by broker. Usage: main.py OLD_BINARY NEW_BINARY"""
+
+import itertools
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+from confluent_kafka import (
+    OFFSET_BEGINNING,
+    Consumer,
+    KafkaError,
+    Producer,
+    TopicPartition,
+)
+
+from tests.common.brokers import KAFKA, STABLE_LEADERS, Cluster
+from tests.common.processes import TIMEOUT_S, check, wait_for
+
+PARTITIONS = 6
+LOAD_RECORDS_MAX = 200_000
+# The records that fill a few segments of the tiered topic.
+TIERED_RECORDS, PADDING = 30, " " * 100_000
+
+
+def version_of(binary: Path) -> str:
+    return subprocess.check_output([binary, "--version"], text=True).split()[1]
+
+
+def read(cluster: Cluster, topic: str, partition: int = 0) -> list[str]:
+    """Returns the committed values of a partition."""
+    settings = {"group.id": "reader", "enable.auto.commit": False, "enable.partition.eof": True, "check.crcs": True}
+    with closing(Consumer(settings | {"bootstrap.servers": cluster.addresses(KAFKA)})) as consumer:
+        consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING)])
+        values = []
+        while (message := consumer.poll(TIMEOUT_S)) is not None and not message.error():
+            values.append(message.value().decode().rstrip())
+    check(message is not None and message.error().code() == KafkaError._PARTITION_EOF, f"{topic}/{partition} was not read to its end")
+    return values
+
+
+@contextmanager
+def load(cluster: Cluster) -> Iterator[list[int]]:
+    """Produces numbers to the topic `load` until the block ends. Yields the acknowledged ones."""
+    producer = Producer({"bootstrap.servers": cluster.addresses(KAFKA), "enable.idempotence": True, "log_level": 0})
+    acknowledged: list[int] = []
+    errors: list[KafkaError] = []
+    stop = threading.Event()
+
+    def run() -> None:
+        for number in itertools.takewhile(lambda _: not stop.wait(0.005), range(LOAD_RECORDS_MAX)):
+            producer.produce(
+                "load",
+                str(number),
+                partition=number % PARTITIONS,
+                on_delivery=lambda error, message: errors.append(error) if error else acknowledged.append(int(message.value())),
+            )
+            producer.poll(0)
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    try:
+        yield acknowledged
+    finally:
+        stop.set()
+        thread.join()
+    check(producer.flush(TIMEOUT_S) == 0 and not errors, f"the producer failed: {errors[:1]}")
+
+
+def produce(cluster: Cluster, topic: str, lines: str, *options: str) -> None:
+    result = cluster.run("produce", topic, *options, stdin=lines)
+    check(result.returncode == 0, f"producing to {topic} failed: {result.stderr}")
+
+
+def set_up(cluster: Cluster) -> None:
+    cluster.create_topic("load", PARTITIONS, {})
+    cluster.create_topic("compacted", 1, {"cleanup.policy": "compact", "max.compaction.lag.ms": 1000})
+    cluster.create_topic("tiered", 1, {"remote.storage.enable": "true", "segment.bytes": 1 << 20, "local.retention.bytes": 1})
+    for topic in ("transactional", "jobs", "reminders"):
+        cluster.create_topic(topic, 1, {})
+    cluster.command("queue", "create", "jobs")
+    cluster.command("delay", "enable", "reminders")
+    cluster.command("registry", "enable")
+
+
+def use_features(cluster: Cluster, phase: str) -> None:
+    """Stores something of each kind that is named after the phase."""
+    cluster.create_topic(phase, 1, {"retention.ms": 86_400_000})
+    producer = Producer({"bootstrap.servers": cluster.addresses(KAFKA), "transactional.id": "writer", "log_level": 0})
+    producer.init_transactions(TIMEOUT_S)
+    for value, finish in ((phase, producer.commit_transaction), ("aborted", producer.abort_transaction)):
+        producer.begin_transaction()
+        producer.produce("transactional", value)
+        producer.flush(TIMEOUT_S)
+        finish(TIMEOUT_S)
+    # The group and the queue continue where the previous phase stopped.
+    consumed = cluster.command("consume", "transactional", "--group", "billing", "--committed", "--until-end")
+    check(consumed.split() == [phase], f"the group read {consumed!r} in the phase {phase}")
+    produce(cluster, "jobs", phase)
+    job = cluster.command("queue", "work", "jobs", "--count", 1, "--", "cat")
+    check(job.split() == [phase], f"the worker got {job!r} in the phase {phase}")
+    produce(cluster, "compacted", f"{phase}:replaced\n{phase}:{phase}\n", "-K", ":")
+    produce(cluster, "tiered", f"{phase}{PADDING}\n" * TIERED_RECORDS)
+    produce(cluster, "reminders", phase, "--delay", "10s")
+    schema = cluster.directory / "schema.avsc"
+    schema.write_text(f'{{"type": "record", "name": "{phase}", "fields": []}}')
+    cluster.command("schema", "register", phase, schema)
+    cluster.command("acl", "add", phase, "read", "topic:load")
+    cluster.await_uploads("tiered")
+    cluster.command("backup", "create")
+    print(f"ok: every feature works {phase}")
+
+
+def check_features(cluster: Cluster, phases: list[str]) -> None:
+    for topic in ("transactional", "jobs"):
+        check(read(cluster, topic) == phases, f"{topic} has {read(cluster, topic)}")
+    for topic in ("compacted", "reminders"):
+        wait_for(f"one record of each phase in {topic}", lambda topic=topic: read(cluster, topic) == phases, interval_s=1)
+    check(read(cluster, "tiered") == [phase for phase in phases for _ in range(TIERED_RECORDS)], "tiered records differ")
+    for kind in ("topic", "schema", "acl"):
+        listed = cluster.command(kind, "list")
+        check(all(phase in listed for phase in phases), f"{kind} list lacks an entry: {listed}")
+    cluster.command("backup", "verify")
+
+
+def replace(cluster: Cluster, broker: int, binary: Path, *, crashes: bool = False) -> None:
+    cluster.command("broker", "can-stop", broker, "--wait")
+    if crashes:
+        cluster.kill(broker)
+    else:
+        cluster.stop(broker)
+    cluster.binary = binary
+    cluster.start()
+
+
+def await_versions(cluster: Cluster, *binaries: Path) -> None:
+    expected = [version_of(binary) for binary in binaries]
+    wait_for(f"the versions {expected}", lambda: [broker["version"] for broker in cluster.query("cluster", "brokers")] == expected)
+
+
+def check_refusal(cluster: Cluster, old: Path, new: Path) -> None:
+    """After the level is raised, the earlier release exits, and the directory stays usable."""
+    for broker in cluster.brokers:
+        replace(cluster, broker, new)
+    level = cluster.query("cluster", "level")
+    if level["feature_level"] == level["newest"]:
+        print("SKIPPED: the refusal: both releases have the same feature levels")
+        return
+    cluster.command("cluster", "level", "--raise", level["newest"], "--yes")
+    # The broker has applied the new level once it has a topic that was created afterwards.
+    cluster.create_topic("raised", 1, {})
+    cluster.command("partition", "transfer-leader", "raised", 0, "--to", 3)
+    cluster.stop(3)
+    cluster.binary = old
+    cluster.launch(3)
+    status = cluster.processes[3].wait(TIMEOUT_S)
+    del cluster.processes[3]
+    message = cluster.log(3).read_text()[-1500:]
+    check(status == 1 and ("feature level" in message or "newer" in message), f"the earlier release exited with {status}: {message}")
+    cluster.binary = new
+    cluster.start()
+    print("ok: the earlier release does not start at a higher level")
+
+
+def main(old: Path, new: Path, work: Path) -> None:
+    (work / "store").mkdir()
+    settings = STABLE_LEADERS | {"tier.url": f"file://{work}/store", "storage.journal_bytes": "16MiB", "log.housekeeping_interval": "1s"}
+    with closing(Cluster(work, 3, old, settings, {})) as cluster:
+        cluster.start()
+        level = cluster.query("cluster", "level")["feature_level"]
+        set_up(cluster)
+        with load(cluster) as acknowledged:
+            use_features(cluster, "before")
+            for broker in cluster.brokers:
+                replace(cluster, broker, new)
+            await_versions(cluster, new, new, new)
+            use_features(cluster, "upgraded")
+            check(cluster.query("cluster", "level")["feature_level"] == level, "the upgrade raised the feature level")
+            # A crash is a likely reason for a downgrade.
+            replace(cluster, 3, old, crashes=True)
+            use_features(cluster, "mixed")
+            for broker in (2, 1):
+                replace(cluster, broker, old)
+            await_versions(cluster, old, old, old)
+            use_features(cluster, "downgraded")
+
+        def check_all() -> None:
+            for partition in range(PARTITIONS):
+                expected = [str(number) for number in sorted(acknowledged) if number % PARTITIONS == partition]
+                check(expected and read(cluster, "load", partition) == expected, f"load/{partition} differs from what was acknowledged")
+            check_features(cluster, ["before", "upgraded", "mixed", "downgraded"])
+
+        check_all()
+        for broker in cluster.brokers:
+            cluster.stop(broker)
+            cluster.command("verify", "log", cluster.data_dir(broker))
+            cluster.start()
+        print(f"ok: the earlier release has all {len(acknowledged)} records once and in order, and verifies every directory")
+        check_refusal(cluster, old, new)
+        check_all()
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as directory:
+        main(Path(sys.argv[1]), Path(sys.argv[2]), Path(directory))
