@@ -5,6 +5,7 @@
 
 mod arrows;
 mod errors;
+mod links;
 
 use std::path::Path;
 

@@ -8,7 +8,7 @@
 //! its tracing library's current span to [`TraceSource`]; this example uses random IDs.
 //!
 //! **Guarantees.** The `traceparent` header is stored unchanged and is visible to all consumers.
-//! Brokers that export spans use it as the parent (docs/operating/tracing.md).
+//! Brokers that export spans use it as the parent (docs/reference/tracing.md).
 //!
 //! **Limits.** The broker traces a batch under its first record. A consumer that combines records
 //! must choose which is the parent and whether to link the others.

@@ -359,7 +359,10 @@ mod tests {
                 api_by_key(key).unwrap().name
             );
         }
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/kafka-apis.md");
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../docs/reference/kafka-apis.md"
+        );
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(path, &page).unwrap();
         }

@@ -333,11 +333,11 @@ fn the_walkthroughs_run_one_after_another() {
     let mut script =
         "timberline profile create other --bootstrap 127.0.0.1:1\ncurl() { :; }\n".to_owned();
     for name in [
-        "security",
-        "tiered-storage",
-        "backup",
-        "schema-registry",
-        "delays",
+        "operating/security",
+        "operating/tiered-storage",
+        "operating/backup",
+        "using/schema-registry",
+        "using/delays",
     ] {
         let page = std::fs::read_to_string(docs.join(format!("{name}.md"))).unwrap();
         let blocks = page.split("\n## ").nth(1).unwrap().split("```sh\n").skip(1);

@@ -1,7 +1,7 @@
 //! Runs the commands in `docs/tour.md` and compares their output with the documented output.
 //!
 //! Process IDs, times, durations, leaders, sizes and cross-partition order are ignored. The test
-//! substitutes its own ports and directory.
+//! substitutes its own ports and directory, and skips the commands of `kcat` if it is not installed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -195,8 +195,12 @@ fn the_tour_is_true() {
     let steps = steps(&tour.substitute(page));
     // The tour must at least cover up, topic, produce, group, lag, kill and down.
     assert!(steps.len() > 10, "{steps:?}");
+    let has_kcat = Command::new("kcat").arg("-V").output().is_ok();
     for step in &steps {
-        tour.run_step(step);
+        match has_kcat || !step.command.contains("kcat ") {
+            true => tour.run_step(step),
+            false => eprintln!("SKIPPED: kcat is not installed: {}", step.command),
+        }
     }
 }
 

@@ -244,7 +244,7 @@ impl Admin {
         })
     }
 
-    /// Changes settings of a queue, which need not exist. `docs/using/queues.md` lists them.
+    /// Changes settings of a queue, which need not exist. `docs/reference/queues.md` lists them.
     ///
     /// # Errors
     /// `INVALID_CONFIG`, `PERMISSION_DENIED`; `NOT_SUPPORTED` below [`QUEUES_LEVEL`].

@@ -693,6 +693,14 @@ mod tests {
     }
 
     #[test]
+    fn every_key_is_documented() {
+        let page = include_str!("../../../../docs/reference/topic-settings.md");
+        for key in KEYS {
+            assert!(page.contains(&format!("| `{}`", key.name)), "{}", key.name);
+        }
+    }
+
+    #[test]
     fn keys_and_ranges_are_checked() {
         for (name, value) in [
             ("retention.ms", "-1"),
