@@ -1,4 +1,4 @@
-//! Lets connection flags precede the subcommand, as in `timberline --profile staging topic list`.
+//! Lets connection flags, such as `--profile`, precede the subcommand.
 //!
 //! They are not global flags, because commands that connect to no cluster must reject them.
 
