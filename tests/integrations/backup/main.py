@@ -51,7 +51,11 @@ def transactional(cluster: Cluster, name: str) -> Producer:
 def send(producer: Producer, value: str) -> None:
     errors: list[KafkaError | None] = []
     producer.produce(TOPIC, value, partition=0, on_delivery=lambda error, _: errors.append(error))
-    check(not producer.flush(TIMEOUT_S), f"{value!r} was neither acknowledged nor rejected")
+    try:
+        check(not producer.flush(TIMEOUT_S), f"{value!r} was neither acknowledged nor rejected")
+    except SystemError as error:
+        # confluent-kafka wraps a fatal error if it runs a delivery callback while that error is pending.
+        raise error.__cause__ or error from None
     if errors[0]:
         raise KafkaException(errors[0])
 
