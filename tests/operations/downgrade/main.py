@@ -150,9 +150,9 @@ def check_refusal(cluster: Cluster, old: Path, new: Path) -> None:
         print("SKIPPED: the refusal: both releases have the same feature levels")
         return
     cluster.command("cluster", "level", "--raise", level["newest"], "--yes")
-    # The broker has applied the new level once it has a topic that was created afterwards.
-    cluster.create_topic("raised", 1, {})
-    cluster.command("partition", "transfer-leader", "raised", 0, "--to", 3)
+    # No write follows, so the refusal cannot depend on one.
+    identity = cluster.data_dir(3) / "identity"
+    wait_for("a new version of the identity file", lambda: identity.read_bytes()[8] > 1, 30)
     cluster.stop(3)
     cluster.binary = old
     cluster.launch(3)

@@ -62,6 +62,7 @@ impl Reconciler {
     ) -> Reconciler {
         Reconciler {
             membership: Membership::new(identity),
+            has_new_formats: false,
             controller: Arc::clone(controller),
             replicas: Arc::clone(replicas),
             identity: Arc::clone(identity),
@@ -117,6 +118,7 @@ pub(crate) struct Reconciler {
     leaders_at: Option<Instant>,
     balance_delayed_at: Instant,
     membership: Membership,
+    has_new_formats: bool,
     /// Replicas on disk but not in the metadata: when each was first seen, and whether it was
     /// logged.
     unknown: BTreeMap<ReplicaId, (Instant, bool)>,
@@ -128,6 +130,23 @@ pub(crate) struct Reconciler {
 }
 
 impl Reconciler {
+    /// Enables the storage formats of the feature level, once.
+    async fn enable_storage_formats(&mut self) {
+        let level = self.controller.metadata.table().feature_level();
+        if self.has_new_formats || level < INCREMENTAL_CHECKPOINTS_LEVEL {
+            return;
+        }
+        self.has_new_formats = true;
+        let store = self.replicas.store.clone();
+        store.allow_incremental_tables();
+        store.allow_grouped_syncs();
+        // Version 0.1.0 ignores a level that it does not support, but not a newer identity file.
+        let exclusion = timberline_runtime::spawn_blocking(move || store.exclude_older_releases());
+        if let Ok(Err(error)) = exclusion.await {
+            tracing::warn!(%error, "older releases can still open the data directory");
+        }
+    }
+
     async fn reconcile(&mut self) {
         self.links.follow(
             &self.controller.metadata,
@@ -153,10 +172,7 @@ impl Reconciler {
                 .shards
                 .submit(replica, Work::SnapshotSendEnded { replica, node });
         }
-        if self.controller.metadata.table().feature_level() >= INCREMENTAL_CHECKPOINTS_LEVEL {
-            self.replicas.store.allow_incremental_tables();
-            self.replicas.store.allow_grouped_syncs();
-        }
+        self.enable_storage_formats().await;
         reassign_led(&self.controller, &self.replicas, &mut self.commit_samples).await;
         self.cleanup.run_pass(&self.controller).await;
         if !self.controller.metadata.is_controller() {

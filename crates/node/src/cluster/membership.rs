@@ -34,7 +34,9 @@ impl Membership {
         let me = identity.identity();
         let may_register = controller.boot.is_verified() || !identity.reports_boot();
         let should_register = may_register && !is_registered(&controller.metadata, &me);
+        let feature_level = controller.metadata.table().feature_level();
         let mut event = Event::Observed(Observation {
+            feature_level,
             is_listed: controller.topology.brokers().contains_key(&me.broker_id),
             is_admitted: controller.metadata.is_admitted(),
             has_own_directory: controller

@@ -55,7 +55,7 @@ pub(crate) struct Journal {
     pub(crate) synced_seq: u64,
     /// The position after the group commit `synced_seq`.
     pub(crate) synced_head: u64,
-    /// Whether new group commits use grouped syncs. `None` until they first do.
+    /// Whether new group commits use grouped syncs. `None` until the identity file permits them.
     pub(crate) groups_syncs: Option<bool>,
     /// The last group commit that may contain replica removals.
     pub(crate) removal_seq: u64,
@@ -189,10 +189,21 @@ impl Store {
     /// # Errors
     /// The identity file cannot be written. Unless a resource is short, that poisons the directory.
     pub fn set_grouped_syncs(&self, enabled: bool) -> Result<()> {
-        let is_first = self.inner.journal.lock().groups_syncs.is_none();
-        if is_first && !enabled {
+        if !enabled && self.inner.journal.lock().groups_syncs.is_none() {
             return Ok(());
         }
+        self.exclude_older_releases()?;
+        self.inner.journal.lock().groups_syncs = Some(enabled);
+        Ok(())
+    }
+
+    /// Raises the version of the identity file, so that releases without grouped syncs refuse the
+    /// directory.
+    ///
+    /// # Errors
+    /// The identity file cannot be written. Unless a resource is short, that poisons the directory.
+    pub fn exclude_older_releases(&self) -> Result<()> {
+        let is_first = self.inner.journal.lock().groups_syncs.is_none();
         if is_first && self.external_journal().is_none() {
             let identity = Identity {
                 directory: self.directory_id(),
@@ -203,7 +214,7 @@ impl Store {
                 written => self.shared().fatal(written)?,
             }
         }
-        self.inner.journal.lock().groups_syncs = Some(enabled);
+        self.inner.journal.lock().groups_syncs.get_or_insert(false);
         Ok(())
     }
 

@@ -9,6 +9,7 @@
 use std::time::Instant;
 
 use timberline_proto::error::ApiError;
+use timberline_state::metadata::table::FEATURE_LEVEL_MAX;
 
 use crate::cluster::bootstrap::{REJECTION_GRACE, is_permanent};
 
@@ -47,7 +48,7 @@ pub(super) enum State {
         /// When the cluster started rejecting attempts to rejoin.
         rejected_since: Option<Instant>,
     },
-    /// The broker was removed or replaced, and never registers again.
+    /// The broker was removed or replaced or is too old, and never registers again.
     Expelled,
 }
 
@@ -62,6 +63,7 @@ pub(super) struct Observation {
     pub(super) is_disputed: bool,
     /// The registration is out of date, and updating it cannot hide a rollback.
     pub(super) should_register: bool,
+    pub(super) feature_level: u32,
 }
 
 pub(super) enum Event {
@@ -117,6 +119,13 @@ impl State {
     }
 
     fn observe(&mut self, observed: Observation) -> Option<Action> {
+        // The controller refuses the registration too, but a listed broker would run without it.
+        if observed.feature_level > FEATURE_LEVEL_MAX {
+            return self.expel(&format!(
+                "the cluster is at feature level {}, but this release supports only levels up to {FEATURE_LEVEL_MAX}; start the broker with a newer release",
+                observed.feature_level
+            ));
+        }
         let (was_listed, rejected_since) = match *self {
             State::Disputed {
                 was_listed,
@@ -163,6 +172,7 @@ mod tests {
             is_disputed: true,
             should_register: true,
             is_admitted,
+            feature_level: FEATURE_LEVEL_MAX,
         };
         assert_eq!(state.observe(observed), Some(Action::QueryStatus));
         state
@@ -185,6 +195,22 @@ mod tests {
             );
             assert_eq!(state.step(unlisted(), now), None);
         }
+    }
+
+    #[test]
+    fn a_listed_broker_stops_at_a_feature_level_that_it_does_not_support() {
+        let observe = |feature_level| {
+            let mut state = State::Member;
+            state.observe(Observation {
+                is_listed: true,
+                has_own_directory: true,
+                feature_level,
+                ..Observation::default()
+            })
+        };
+        assert_eq!(observe(FEATURE_LEVEL_MAX), None);
+        let stop = observe(FEATURE_LEVEL_MAX + 1);
+        assert!(matches!(stop, Some(Action::Stop(reason)) if reason.contains("feature level")));
     }
 
     #[test]
