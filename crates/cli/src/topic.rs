@@ -2,6 +2,7 @@
 
 mod batch;
 mod replicas;
+mod retention;
 mod show;
 mod skip_lost;
 mod tier;
@@ -348,10 +349,16 @@ async fn config(args: ConfigArgs) -> Result<(), Failure> {
         args.topics.is_single(),
         args.common.output,
         async |name| {
+            let before = match args.dry_run || changes.is_empty() {
+                true => Vec::new(),
+                // The change reports the errors.
+                false => admin.describe_config(name).await.unwrap_or_default(),
+            };
             let mut entries = match changes.is_empty() {
                 true => admin.describe_config(name).await?,
                 false => admin.alter_config(name, &changes, args.dry_run).await?,
             };
+            retention::warnings(name, &before, &entries).for_each(|message| warn(&message));
             if args.dry_run && !changes.is_empty() {
                 entries = preview(&admin, name, TopicChange::Configure(&changes))
                     .await?

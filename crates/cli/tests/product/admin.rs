@@ -505,7 +505,7 @@ fn settings_accept_units() {
         .run(&["topic", "create", "t", "-c", "retention.ms=7d"])
         .ok();
     let set = |setting| broker.run(&["topic", "config", "t", "--set", setting]);
-    let table = set("retention.bytes=1GiB").ok().out;
+    let table = set("retention.bytes=1GiB").fails(0, &["above 1.0 GiB"]).out;
     for (key, value) in [
         ("retention.ms ", "604800000"),
         ("retention.bytes ", "1073741824"),
@@ -516,6 +516,8 @@ fn settings_accept_units() {
             [value, "topic"]
         );
     }
+    set("retention.ms=30d").ok();
+    set("retention.ms=7").fails(0, &["now deletes records that are older than 7ms"]);
     set("retention.ms=6M").fails(1, &["INVALID_CONFIG"]);
 }
 

@@ -270,7 +270,7 @@ fn retention_in_one_cluster_is_no_difference_in_the_copy() {
     run(&source, "topic create t").ok();
     feed(&source, "produce t", "a\nb\n").ok();
     mirror("-e").fails(0, &[]);
-    run(&source, "topic config t --set retention.ms=1").ok();
+    run(&source, "topic config t --set retention.ms=1").fails(0, &["older than 1ms"]);
     await_values(&source, str::is_empty);
     let verified = mirror("--verify").fails(0, &[]).out;
     assert!(

@@ -51,7 +51,8 @@ fn topic_commands_take_lists_and_patterns() {
         [&created[0]["created"], &created[1]["created"]],
         [false, true]
     );
-    let configured = run("topic config --regex a[12] --set retention.ms=12345678", "").ok();
+    let configured = run("topic config --regex a[12] --set retention.ms=12345678", "")
+        .fails(0, &["now deletes"]);
     assert_eq!(configured.out.matches("12345678").count(), 2);
     assert_eq!(
         run("topic describe --regex b.* -o json", "").ok().json()[0]["name"],
