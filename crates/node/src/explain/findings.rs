@@ -77,6 +77,12 @@ pub(super) fn lag(partition: &PartitionEvidence) -> String {
     let position = &partition.position;
     match &partition.error {
         Some(error) => error.message.clone(),
+        None if partition.committed.is_none() => format!(
+            "unknown lag without a committed offset; {} from offset {}, written {} ago",
+            records(position.unread),
+            position.next_record,
+            span(partition.delay())
+        ),
         None => format!(
             "lag of {} from offset {}, written {} ago",
             records(position.unread),
