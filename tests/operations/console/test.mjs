@@ -145,7 +145,7 @@ async function keyboard(page) {
 async function pages(page, url) {
   await page.go(url("racks"));
   await page.shows("internal topic");
-  assert.doesNotMatch(await page.text(), /__\w/);
+  assert.doesNotMatch(await page.text(".racks"), /__\w/);
   ok("racks: internal topics are collapsed");
 
   await page.go(url("topics"));
@@ -226,7 +226,7 @@ async function records(page, url) {
 // Goes there and waits until that page, not the one before, is what is shown.
 async function open(page, url, path) {
   await page.go(url(path));
-  const [name, one = ""] = path.split("/");
+  const [name, one = ""] = path.split("?")[0].split("/");
   await until(`${path} is shown`, () => page.run((key) => document.querySelector("main > .page")?._key === key, `${name}/${one}`));
 }
 
