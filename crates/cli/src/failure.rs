@@ -155,10 +155,10 @@ impl Failure {
         Failure::new(TIMED_OUT, cause).reason(NO_ANSWER)
     }
 
-    /// A broker was removed from its cluster.
+    /// A broker can no longer be a member of its cluster.
     pub(crate) fn removed(cause: impl Into<String>) -> Failure {
         Failure::new(REMOVED, cause).next(
-            "The data directory no longer belongs to a cluster. To use this broker again, start it with an empty directory.",
+            "To use a removed or replaced broker again, start it with an empty directory. A broker whose release is too old keeps its directory, and needs an upgrade.",
         )
     }
 
