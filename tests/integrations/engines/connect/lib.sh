@@ -2,7 +2,7 @@
 # Runs distributed Kafka Connect: Debezium captures changes from PostgreSQL exactly once, and a JDBC sink writes them to a second database.
 # Each source transaction inserts numbers and updates their sums, grouped by last digit.
 
-declare -rA DATABASES=([source]=$((BASE + 4)) [sink]=$((BASE + 5)))
+declare -rA DATABASES=([source]=$((BASE + 40)) [sink]=$((BASE + 41)))
 readonly EARLY=1000             # numbers that are there before Debezium, which has them from its snapshot
 EXACTLY_ONCE=enabled
 FLUSH_MS=1000
