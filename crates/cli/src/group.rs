@@ -1,7 +1,7 @@
 //! `timberline group`: consumer groups, their members, offsets and lag.
 
 mod explain;
-mod lag;
+pub(crate) mod lag;
 mod offsets;
 mod repair;
 mod sources;

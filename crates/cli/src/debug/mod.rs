@@ -231,8 +231,8 @@ async fn groups(admin: &Admin, timeout: Duration, archive: &mut Archive) -> Resu
             );
             break;
         }
-        match admin.describe_group(&summary.group, true).await {
-            Ok(group) => described.push(group::group_value(&group)),
+        match group::lag::describe(admin, &summary.group).await {
+            Ok((group, _)) => described.push(group::group_value(&group)),
             Err(error) => archive.note(file, format!("group {}: {error}", summary.group)),
         }
     }

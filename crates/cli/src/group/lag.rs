@@ -52,10 +52,10 @@ pub(super) struct LagArgs {
 /// Describes a group, and says whether it has topics that the user may not describe. Without a
 /// committed offset, the lag of a partition that has records is unknown, because the consumer may
 /// have started at its end.
-pub(super) async fn describe(
+pub(crate) async fn describe(
     admin: &Admin,
     group: &str,
-) -> Result<(GroupDescription, bool), Failure> {
+) -> timberline_client::Result<(GroupDescription, bool)> {
     let (mut group, has_hidden) = admin.describe_group_lag(group).await?;
     for entry in &mut group.partitions {
         if entry.committed.is_none() && entry.lag != Some(0) {

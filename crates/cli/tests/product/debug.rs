@@ -156,3 +156,22 @@ fn bundle_requires_a_cluster_or_a_data_directory() {
     assert!(listed["files"].as_array().unwrap().len() > 2, "{listed}");
     assert_eq!(json_of(&files, "manifest.json")["brokers"], json!([]));
 }
+
+#[test]
+fn bundle_has_no_lag_for_partitions_without_a_commit() {
+    let broker = Broker::start();
+    broker.run(&["topic", "create", "t", "-p", "2"]).ok();
+    for partition in ["0", "1"] {
+        let produce = ["produce", "t", "--partition", partition];
+        broker.run_with(&produce, "a\nb\n").ok();
+    }
+    let seek = "group seek g --topic t --partition 0 --to 1";
+    broker.run(&Vec::from_iter(seek.split(' '))).ok();
+    let output = broker.path("bundle.tar.gz");
+    let bundle = ["debug", "bundle", "--output", output.to_str().unwrap()];
+    broker.run(&bundle).ok();
+    let groups = json_of(&unpacked(&output), "cluster/groups.json");
+    let partitions = groups[0]["partitions"].as_array().unwrap();
+    let lags = Vec::from_iter(partitions.iter().map(|entry| entry["lag"].as_i64()));
+    assert_eq!(lags, [Some(1), None]);
+}
