@@ -20,10 +20,11 @@ pub(crate) mod batches;
 mod frames;
 pub(crate) mod scan;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use timberline_consensus::SnapshotMark;
@@ -40,7 +41,6 @@ use uuid::Uuid;
 
 use crate::base::api_errors;
 use crate::base::tasks::Task;
-use crate::cluster::controller::Controller;
 use crate::peer::calls;
 use crate::replication::damage::Damage;
 use crate::replication::leadership::Topology;
@@ -64,7 +64,7 @@ const DURABILITY_TIMEOUT: Duration = Duration::from_secs(30);
 const DURABILITY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Repairs damaged replicas until the broker stops.
-pub(crate) async fn run(controller: Arc<Controller>, replicas: Arc<LocalReplicas>, task: Task) {
+pub(crate) async fn run(replicas: Arc<LocalReplicas>, task: Task) {
     let (slots, mut repairs) = (Semaphore::new(CONCURRENT_REPAIRS), FuturesUnordered::new());
     let mut in_progress = HashSet::new();
     // Repairs may take any time, so silence is no failure.
@@ -88,7 +88,7 @@ pub(crate) async fn run(controller: Arc<Controller>, replicas: Arc<LocalReplicas
         }
         let pause = async {
             if !damaged.is_empty() {
-                report_damage(&controller, &replicas.damage, &damaged).await;
+                report_damage(&replicas, &damaged).await;
             }
             let _ = tokio::time::timeout(CHECK_INTERVAL, replicas.damage.wait_for_damage()).await;
         };
@@ -129,26 +129,34 @@ fn partition_of(log: &RaftLog) -> (Uuid, i32) {
     (log.spec().topic, log.spec().partition as i32)
 }
 
-/// Reports damaged replicas, so that the controller does not make them leaders.
-async fn report_damage(controller: &Controller, damage: &Damage, damaged: &[Arc<RaftLog>]) {
-    let replicas = damaged.iter().map(|log| {
-        let (topic, partition) = partition_of(log);
-        pb::DamagedReplica {
-            topic_id: id_bytes(topic),
-            partition,
-        }
+/// Reports damaged replicas, so that the controller does not make them leaders, and their leaders
+/// do not send consumers to them.
+async fn report_damage(replicas: &LocalReplicas, damaged: &[Arc<RaftLog>]) {
+    let topology = &replicas.topology;
+    let partitions = || damaged.iter().map(|log| partition_of(log));
+    let entries = partitions().map(|(topic, partition)| pb::DamagedReplica {
+        topic_id: id_bytes(topic),
+        partition,
     });
-    let damaged = pb::DamagedReplicas {
-        broker_id: controller.topology.me(),
-        replicas: replicas.collect(),
+    let report = pb::DamagedReplicas {
+        broker_id: topology.me(),
+        replicas: entries.collect(),
     };
-    let record = |damaged| async {
-        damage.record_report(damaged);
-        Ok(())
-    };
-    if let Err(error) = controller.call(&calls::DAMAGED, damaged, record).await {
-        // Older controllers do not support this request.
-        tracing::debug!(%error, "could not report damage to the controller");
+    let leaders = partitions().chain([METADATA]);
+    let leaders = leaders.filter_map(|(topic, number)| Some(topology.leader_of(topic, number)?.1));
+    let reports = BTreeSet::from_iter(leaders).into_iter();
+    join_all(reports.map(|broker| send_report(replicas, broker, &report))).await;
+}
+
+async fn send_report(replicas: &LocalReplicas, broker: i32, report: &pb::DamagedReplicas) {
+    if broker == replicas.topology.me() {
+        replicas.damage.record_report(report.clone());
+    } else if let Some(peers) = replicas.topology.peers() {
+        let sent = peers.call(broker, &calls::DAMAGED, report, CHECK_INTERVAL);
+        // Older brokers do not support this request.
+        if let Err(error) = sent.await {
+            tracing::debug!(broker, %error, "could not report damage");
+        }
     }
 }
 

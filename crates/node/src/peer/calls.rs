@@ -56,7 +56,7 @@ peer_calls! {
     REMOVE_TOMBSTONES RemoveTombstones "internal.Bury": pb::BuryReplicas => ();
     /// Reports a finished reassignment.
     FINISH_REASSIGN FinishReassign "internal.FinishReassign": pb::FinishReassign => ();
-    /// Reports damaged replicas, which should not become leaders.
+    /// Reports damaged replicas, which should neither lead nor serve consumers.
     DAMAGED Damaged "internal.Damaged": pb::DamagedReplicas => ();
     /// Makes a leader transfer its leadership.
     TRANSFER Transfer "internal.Transfer": pb::Leadership => ();

@@ -1,5 +1,5 @@
 //! Tracks damaged replicas: local ones found by reads and scans, and remote ones reported to the
-//! controller.
+//! controller and to their leaders.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -175,7 +175,7 @@ impl Damage {
         damage.retry_at = Instant::now() + again_in;
     }
 
-    /// Records a broker's damage report on the controller.
+    /// Records a broker's damage report.
     pub(crate) fn record_report(&self, damaged: pb::DamagedReplicas) {
         let now = Instant::now();
         let mut reported = self.reported.lock();
@@ -189,7 +189,8 @@ impl Damage {
         }
     }
 
-    /// Whether the broker reported its replica as damaged. Known only on the controller.
+    /// Whether the broker reported its replica as damaged. Known only on the controller and on the
+    /// partition's leader.
     pub(crate) fn is_reported(&self, topic: Uuid, number: i32, broker: i32) -> bool {
         let reported = self.reported.lock();
         reported

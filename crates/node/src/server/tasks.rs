@@ -38,9 +38,7 @@ pub(super) fn start(node: &Arc<Node>, identity: &Arc<Identity>) -> Vec<JoinHandl
         lifecycle.spawn("disk-space", |task| {
             space::run(replicas.clone(), lifecycle.clone(), task)
         }),
-        lifecycle.spawn("repair", |task| {
-            repair::run(controller.clone(), replicas.clone(), task)
-        }),
+        lifecycle.spawn("repair", |task| repair::run(replicas.clone(), task)),
         lifecycle.spawn_once("segment-scan", |task| {
             repair::scan::run(
                 replicas.damage.clone(),

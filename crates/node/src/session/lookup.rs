@@ -118,7 +118,8 @@ impl Session {
         })
     }
 
-    /// The preferred read replica: another broker in the consumer's rack with an in-sync replica.
+    /// The preferred read replica: another broker in the consumer's rack with an in-sync replica
+    /// that is not damaged.
     pub fn preferred_read_replica(&self, topic: Uuid, partition: i32, rack: &str) -> Option<i32> {
         let brokers = self.brokers();
         let is_in_rack = |id: &i32| brokers.get(id).is_some_and(|broker| broker.rack == rack);
@@ -133,9 +134,10 @@ impl Session {
             topology.in_sync_of(topic, partition, known)
         };
         let usable = topology.usable_brokers();
-        in_sync
-            .into_iter()
-            .find(|id| is_in_rack(id) && usable.contains(id))
+        let damage = &self.node.replicas.damage;
+        in_sync.into_iter().find(|id| {
+            is_in_rack(id) && usable.contains(id) && !damage.is_reported(topic, partition, *id)
+        })
     }
 }
 

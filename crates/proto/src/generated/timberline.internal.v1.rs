@@ -2233,7 +2233,7 @@ pub struct FramesResponse {
     #[prost(uint64, tag = "4")]
     pub first_index: u64,
 }
-/// A broker's replicas that lack entries and should not lead. Sent to the controller periodically.
+/// A broker's replicas that lack entries and should not lead. Sent periodically to the controller and to their leaders.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DamagedReplicas {
     #[prost(int32, tag = "1")]

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use timberline_broker::config::Span;
+use timberline_kafka::Code;
 use timberline_proto::error::Reason;
 use timberline_proto::v1::*;
 use timberline_storage::disk::FaultDisk;
 use timberline_storage::disk::fault::Fault;
-use timberline_test_cluster::kafka::Client;
+use timberline_test_cluster::kafka::{Client, from_offsets, read};
 use timberline_test_cluster::stall::Gate;
 use timberline_test_cluster::*;
 use tokio::io::AsyncReadExt;
@@ -53,6 +54,50 @@ async fn a_bad_sector_of_a_running_leader_is_rewritten() {
     transfer(&cluster, "t", hit.id).await;
     assert_eq!(cluster.read("t", 0).await, written);
     assert_eq!(hit.disk.stats().mapped_bad_sectors, 0);
+}
+
+#[apply(scenario!)]
+async fn kafka_consumers_are_not_sent_to_an_unreadable_replica_in_their_rack() {
+    let cluster = Cluster::start(3).await;
+    let topic = cluster.topic("t", 2, 3).await;
+    // Choose a leader other than the controller, which knows of all damage.
+    let number = i32::from(cluster.preferred_leader("t", 0).await == cluster.controller().await);
+    let leader = cluster.preferred_leader("t", number).await;
+    assert_ne!(leader, cluster.controller().await);
+    let value = "x".repeat(4000);
+    let request = once("t", number, &value, None);
+    put(cluster.at(leader).channel(), request).await.unwrap();
+    let hit = cluster.at(leader % 3 + 1);
+    let address = |member: &Member| member.broker().kafka_addr().unwrap();
+    let mut leading = Client::connect(address(cluster.at(leader))).await;
+    let mut fetch = from_offsets("t", &[(number, 0)]);
+    fetch.rack_id = rack(hit.id);
+    let mut is_sent_to = async |replica| {
+        let response = leading.call(&fetch, 12).await;
+        let preferred = response.responses[0].partitions[0].preferred_read_replica;
+        (preferred == replica).then_some(response)
+    };
+    until("a redirect", async || is_sent_to(hit.id).await).await;
+    let mut following = Client::connect(address(hit)).await;
+    until("the follower serves the record", async || {
+        read(&following.call(&fetch, 12).await)[0].2.pop()
+    })
+    .await;
+
+    // The read errors outlast the rewrite of the sector, so no repair succeeds.
+    let file = segments(&hit.disk, &topic, number).pop().unwrap();
+    hit.disk.bad_sector(&file, 2).unwrap();
+    for _ in 0..4000 {
+        (hit.disk).inject(Fault::ReadError, file.to_str().unwrap(), 0);
+    }
+    let code = read(&following.call(&fetch, 12).await)[0].1;
+    assert_eq!(code, Code::NotLeaderOrFollower.number());
+    let response = until("the leader serves them", async || is_sent_to(-1).await).await;
+    assert_eq!(read(&response), [(number, 0, vec![value])]);
+
+    hit.disk.forget_planned();
+    await_repaired(hit).await;
+    until("a redirect again", async || is_sent_to(hit.id).await).await;
 }
 
 #[apply(scenario!)]
