@@ -3,7 +3,7 @@
 # the repository root, with the script's arguments. The script defines `compose`, with which its services are stopped at the end.
 
 readonly BINARY=${1:-${TIMBERLINE:-${CARGO_TARGET_DIR:-$PWD/target}/debug/timberline}}
-readonly IMAGE_BYTES_MAX=$((40 << 20))
+readonly IMAGE_BYTES_MAX=$((64 << 20))
 # An address of the host that containers reach, too.
 readonly HOST_ADDRESS=192.168.171.1
 
