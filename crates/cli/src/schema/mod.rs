@@ -271,6 +271,10 @@ async fn register(args: &SubmitArgs) -> Result<(), Failure> {
     if found["version"].is_null() {
         found = api.send(Method::POST, &target(""), &body).await?;
     }
+    // Apicurio's response omits the type, which would mean Avro.
+    if let Some(fields) = found.as_object_mut() {
+        fields.insert("schemaType".to_owned(), body["schemaType"].clone());
+    }
     // The schema is registered, even if its references cannot be fetched now.
     let _ = Box::pin(warn_if_unusable(&api, found.clone())).await;
     let (version, id) = (&found["version"], &found["id"]);
