@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 from tests.common import brokers
+from tests.kafka.queues.checker.history import History
 from tests.kafka.queues.checker.members import Member
 
 # `run` sets this in a network namespace of its own.
@@ -44,7 +45,7 @@ class Cluster(brokers.Cluster):
         finally:
             subprocess.run(["nft", "delete table ip cut"], check=True)
 
-    def inject(self, kind: str, rng: random.Random, members: list[Member]) -> None:
+    def inject(self, kind: str, rng: random.Random, members: list[Member], history: History) -> None:
         """Causes a fault, and waits until the cluster has recovered."""
         broker = rng.choice(self.brokers)
         if kind in ("kill", "all"):
@@ -55,6 +56,7 @@ class Cluster(brokers.Cluster):
         elif kind == "pause":
             self.processes[broker].send_signal(signal.SIGSTOP)
             time.sleep(rng.uniform(1, 8))
+            history.resumed_at.append(time.time())
             self.processes[broker].send_signal(signal.SIGCONT)
         elif kind == "partition":
             self.cut_off(broker, rng.uniform(2, 8))

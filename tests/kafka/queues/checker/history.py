@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 ATTEMPTS, BACKOFF_S = 8, 0.2
 # Java and franz-go prefetch, so a copy that the application sees this soon after an acceptance may have left the broker before it.
 PREFETCH_S = 0.25
+# A leader that resumes after a pause may deliver from its old state until it notices its successor, as the manual says.
+NOTICE_S = 1
 OUTCOMES = ("accepted", "dead_lettered", "dropped", "discarded", "lost", "skipped")
 
 Position = tuple[int, int]
@@ -44,6 +46,8 @@ class History:
     # When the cluster was replaced by a restored one, and how many copies that one has repeated.
     restored_at: float = 0
     repeated_copies: int = 0
+    # When a paused broker resumed.
+    resumed_at: list[float] = field(default_factory=list)
 
     def set_dead_letters(self, letters: list[tuple[float, Position, str]]) -> None:
         """Takes each with the time of its batch. A restored cluster may repeat the last batch of each partition, as the manual says."""
@@ -75,11 +79,11 @@ class History:
         found = [f"wrong content: {run}" for run in self.runs if run.job != jobs[run.position]]
         found += [f"wrong dead letter: {position} {job}" for position, job in self.dead_letters if jobs.get(position) != job]
         for position, job in jobs.items():
-            found += [f"{flaw}: {position} {job} {runs[position]}" for flaw in flaws(job, runs[position], letters[position])]
+            found += [f"{flaw}: {position} {job} {runs[position]}" for flaw in flaws(job, runs[position], letters[position], self.resumed_at)]
         return found + (list(overtakers(jobs, runs)) if is_ordered else [])
 
 
-def flaws(job: str, runs: list[Run], letters: int) -> Iterator[str]:
+def flaws(job: str, runs: list[Run], letters: int, resumed_at: list[float]) -> Iterator[str]:
     accepted = [run for run in runs if run.verdict == "accept"]
     if not accepted and not letters:
         yield "lost"
@@ -88,7 +92,9 @@ def flaws(job: str, runs: list[Run], letters: int) -> Iterator[str]:
     if letters and verdict(job, ATTEMPTS) == "accept":
         yield "good job dead-lettered"
     for first in accepted:
-        if first.confirmed and any(run.began > first.confirmed + PREFETCH_S and run.attempt >= first.attempt for run in runs):
+        later = [run for run in runs if first.confirmed and run.began > first.confirmed + PREFETCH_S and run.attempt >= first.attempt]
+        # A former leader cannot commit a failure, and so cannot begin a further attempt.
+        if any(run.attempt > first.attempt or not any(0 <= run.began - time < NOTICE_S for time in resumed_at) for run in later):
             yield "delivered after a confirmed acceptance"
     for before, after in pairwise(runs):
         is_retry = before.verdict == "release" and before.confirmed and after.attempt == before.attempt + 1
@@ -135,4 +141,7 @@ def control() -> list[str]:
     restored = History(restored_at=3)
     restored.set_dead_letters([(time, run.position, run.job) for time, run in [(1, first), (2, second), (4, first), (4, second), (5, second)]])
     missed += [] if restored.repeated_copies == 1 else ["copies that a restore repeats"]
+    for resumed, attempt, is_allowed in [(8.5, 1, True), (8.5, 2, False), (7.5, 1, False), (9.5, 1, False)]:
+        paused = History(jobs, [first, second, first._replace(began=9, attempt=attempt)], resumed_at=[resumed])
+        missed += [f"attempt {attempt} after a pause until {resumed}"] if bool(paused.violations(True)) == is_allowed else []
     return missed + History(jobs, [first, second]).violations(True)

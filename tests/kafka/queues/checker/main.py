@@ -124,7 +124,7 @@ def under_faults(cleanup: ExitStack, directory: Path, cluster: Cluster, args: ar
         for kind in rng.sample(kinds, len(kinds)):
             time.sleep(rng.uniform(2, 4))
             print(f"round {number + 1}: {kind}")
-            cluster.inject(kind, rng, members)
+            cluster.inject(kind, rng, members, history)
     done.set()
     producer.join()
     # The restore must find unfinished jobs.
