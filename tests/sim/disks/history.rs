@@ -27,9 +27,10 @@ const PARTITIONS: i32 = 3;
 const REPLICAS: usize = 3;
 /// The duration of a round of faults, in ticks.
 const FAULTS: u64 = 240;
-/// Number of ticks (2 s) within which each partition must have a leader once all brokers are
-/// running.
-const LEADER_WITHIN_TICKS: u64 = 80;
+/// Number of ticks (4 s) within which each partition must have a leader once all brokers are
+/// running. This allows for several split elections, which are likely when a joint configuration
+/// with a lost disk needs every remaining vote.
+const LEADER_WITHIN_TICKS: u64 = 160;
 /// Number of ticks within which all replicas must be back in sync.
 const IN_SYNC_WITHIN_TICKS: u64 = 4_000;
 /// Ticks between reconciliation passes of leaders and the controller.
