@@ -1,4 +1,4 @@
-//! Bugs that the product once had. The simulation puts them back to show that its workload finds them.
+//! Bugs that the product once had. The simulation puts them back to show that its tests find them.
 
 /// Each variant names the commit that fixed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! The workload must find the bugs that the product once had.
+//! The simulation must find the bugs that the product once had.
 
 use libtest_mimic::{Failed, Trial};
 use timberline_runtime::PastBug;
@@ -36,9 +36,20 @@ pub(crate) fn trials() -> [Trial; BUGS.len()] {
     })
 }
 
+/// The name of the run that must find the bug.
+fn run_name(bug: PastBug) -> &'static str {
+    match bug {
+        // This bug needs an idle broker, and the workload keeps causing checkpoints.
+        PastBug::DeferredDeletion => {
+            "scenarios::trims::trimmed_segments_are_deleted_after_an_abandoned_transfer"
+        }
+        _ => "workload",
+    }
+}
+
 fn find(bug: PastBug, symptom: &str) -> Result<(), Failed> {
     let fails = |seed: &u64| {
-        let result = Run::new("workload", *seed)
+        let result = Run::new(run_name(bug), *seed)
             .with(VARIABLE, format!("{bug:?}"))
             .passes();
         result.is_err_and(|failure| {
