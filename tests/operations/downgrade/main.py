@@ -30,6 +30,12 @@ def version_of(binary: Path) -> str:
     return subprocess.check_output([binary, "--version"], text=True).split()[1]
 
 
+def features_of(binary: Path) -> set[str]:
+    """Returns the optional features of a release, by the names of their commands. `backup` implies tiered storage."""
+    commands = ("queue", "delay", "schema", "backup")
+    return {name for name in commands if subprocess.run([binary, name, "--help"], capture_output=True, check=False).returncode == 0}
+
+
 def read(cluster: Cluster, topic: str, partition: int = 0) -> list[str]:
     """Returns the committed values of a partition."""
     settings = {"group.id": "reader", "enable.auto.commit": False, "enable.partition.eof": True, "check.crcs": True}
@@ -75,18 +81,22 @@ def produce(cluster: Cluster, topic: str, lines: str, *options: str) -> None:
     check(result.returncode == 0, f"producing to {topic} failed: {result.stderr}")
 
 
-def set_up(cluster: Cluster) -> None:
+def set_up(cluster: Cluster, features: set[str]) -> None:
     cluster.create_topic("load", PARTITIONS, {})
     cluster.create_topic("compacted", 1, {"cleanup.policy": "compact", "max.compaction.lag.ms": 1000})
-    cluster.create_topic("tiered", 1, {"remote.storage.enable": "true", "segment.bytes": 1 << 20, "local.retention.bytes": 1})
     for topic in ("transactional", "jobs", "reminders"):
         cluster.create_topic(topic, 1, {})
-    cluster.command("queue", "create", "jobs")
-    cluster.command("delay", "enable", "reminders")
-    cluster.command("registry", "enable")
+    if "backup" in features:
+        cluster.create_topic("tiered", 1, {"remote.storage.enable": "true", "segment.bytes": 1 << 20, "local.retention.bytes": 1})
+    if "queue" in features:
+        cluster.command("queue", "create", "jobs")
+    if "delay" in features:
+        cluster.command("delay", "enable", "reminders")
+    if "schema" in features:
+        cluster.command("registry", "enable")
 
 
-def use_features(cluster: Cluster, phase: str) -> None:
+def use_features(cluster: Cluster, features: set[str], phase: str) -> None:
     """Stores something of each kind that is named after the phase."""
     cluster.create_topic(phase, 1, {"retention.ms": 86_400_000})
     producer = Producer({"bootstrap.servers": cluster.addresses(KAFKA), "transactional.id": "writer", "log_level": 0})
@@ -99,31 +109,36 @@ def use_features(cluster: Cluster, phase: str) -> None:
     # The group and the queue continue where the previous phase stopped.
     consumed = cluster.command("consume", "transactional", "--group", "billing", "--committed", "--until-end")
     check(consumed.split() == [phase], f"the group read {consumed!r} in the phase {phase}")
-    produce(cluster, "jobs", phase)
-    job = cluster.command("queue", "work", "jobs", "--count", 1, "--", "cat")
-    check(job.split() == [phase], f"the worker got {job!r} in the phase {phase}")
     produce(cluster, "compacted", f"{phase}:replaced\n{phase}:{phase}\n", "-K", ":")
-    produce(cluster, "tiered", f"{phase}{PADDING}\n" * TIERED_RECORDS)
-    produce(cluster, "reminders", phase, "--delay", "10s")
-    schema = cluster.directory / "schema.avsc"
-    schema.write_text(f'{{"type": "record", "name": "{phase}", "fields": []}}')
-    cluster.command("schema", "register", phase, schema)
     cluster.command("acl", "add", phase, "read", "topic:load")
-    cluster.await_uploads("tiered")
-    cluster.command("backup", "create")
+    produce(cluster, "jobs", phase)
+    if "queue" in features:
+        job = cluster.command("queue", "work", "jobs", "--count", 1, "--", "cat")
+        check(job.split() == [phase], f"the worker got {job!r} in the phase {phase}")
+    if "delay" in features:
+        produce(cluster, "reminders", phase, "--delay", "10s")
+    if "schema" in features:
+        schema = cluster.directory / "schema.avsc"
+        schema.write_text(f'{{"type": "record", "name": "{phase}", "fields": []}}')
+        cluster.command("schema", "register", phase, schema)
+    if "backup" in features:
+        produce(cluster, "tiered", f"{phase}{PADDING}\n" * TIERED_RECORDS)
+        cluster.await_uploads("tiered")
+        cluster.command("backup", "create")
     print(f"ok: every feature works {phase}")
 
 
-def check_features(cluster: Cluster, phases: list[str]) -> None:
+def check_features(cluster: Cluster, features: set[str], phases: list[str]) -> None:
     for topic in ("transactional", "jobs"):
         check(read(cluster, topic) == phases, f"{topic} has {read(cluster, topic)}")
-    for topic in ("compacted", "reminders"):
+    for topic in ("compacted", "reminders") if "delay" in features else ("compacted",):
         wait_for(f"one record of each phase in {topic}", lambda topic=topic: read(cluster, topic) == phases, interval_s=1)
-    check(read(cluster, "tiered") == [phase for phase in phases for _ in range(TIERED_RECORDS)], "tiered records differ")
-    for kind in ("topic", "schema", "acl"):
+    for kind in ("topic", "acl", *features & {"schema"}):
         listed = cluster.command(kind, "list")
         check(all(phase in listed for phase in phases), f"{kind} list lacks an entry: {listed}")
-    cluster.command("backup", "verify")
+    if "backup" in features:
+        check(read(cluster, "tiered") == [phase for phase in phases for _ in range(TIERED_RECORDS)], "tiered records differ")
+        cluster.command("backup", "verify")
 
 
 def replace(cluster: Cluster, broker: int, binary: Path, *, crashes: bool = False) -> None:
@@ -166,32 +181,37 @@ def check_refusal(cluster: Cluster, old: Path, new: Path) -> None:
 
 
 def main(old: Path, new: Path, work: Path) -> None:
-    (work / "store").mkdir()
-    settings = STABLE_LEADERS | {"tier.url": f"file://{work}/store", "storage.journal_bytes": "16MiB", "log.housekeeping_interval": "1s"}
+    features = features_of(old)
+    print(f"the earlier release has these optional features: {sorted(features)}")
+    settings = STABLE_LEADERS | {"storage.journal_bytes": "16MiB", "log.housekeeping_interval": "1s"}
+    if "backup" in features:
+        (work / "store").mkdir()
+        # On a busy machine, the default pause is too short for a restore point.
+        settings |= {"tier.url": f"file://{work}/store", "backup.pause_max": "1s"}
     with closing(Cluster(work, 3, old, settings, {})) as cluster:
         cluster.start()
         level = cluster.query("cluster", "level")["feature_level"]
-        set_up(cluster)
+        set_up(cluster, features)
         with load(cluster) as acknowledged:
-            use_features(cluster, "before")
+            use_features(cluster, features, "before")
             for broker in cluster.brokers:
                 replace(cluster, broker, new)
             await_versions(cluster, new, new, new)
-            use_features(cluster, "upgraded")
+            use_features(cluster, features, "upgraded")
             check(cluster.query("cluster", "level")["feature_level"] == level, "the upgrade raised the feature level")
             # A crash is a likely reason for a downgrade.
             replace(cluster, 3, old, crashes=True)
-            use_features(cluster, "mixed")
+            use_features(cluster, features, "mixed")
             for broker in (2, 1):
                 replace(cluster, broker, old)
             await_versions(cluster, old, old, old)
-            use_features(cluster, "downgraded")
+            use_features(cluster, features, "downgraded")
 
         def check_all() -> None:
             for partition in range(PARTITIONS):
                 expected = [str(number) for number in sorted(acknowledged) if number % PARTITIONS == partition]
                 check(expected and read(cluster, "load", partition) == expected, f"load/{partition} differs from what was acknowledged")
-            check_features(cluster, ["before", "upgraded", "mixed", "downgraded"])
+            check_features(cluster, features, ["before", "upgraded", "mixed", "downgraded"])
 
         check_all()
         for broker in cluster.brokers:
