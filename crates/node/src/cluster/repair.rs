@@ -18,6 +18,7 @@
 
 pub(crate) mod batches;
 mod frames;
+mod leadership;
 pub(crate) mod scan;
 
 use std::collections::{BTreeSet, HashSet};
@@ -65,11 +66,16 @@ const DURABILITY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Repairs damaged replicas until the broker stops.
 pub(crate) async fn run(replicas: Arc<LocalReplicas>, task: Task) {
+    let transfers = leadership::retry_transfers(&replicas);
+    futures::join!(schedule_repairs(&replicas, task), transfers);
+}
+
+async fn schedule_repairs(replicas: &LocalReplicas, task: Task) {
     let (slots, mut repairs) = (Semaphore::new(CONCURRENT_REPAIRS), FuturesUnordered::new());
     let mut in_progress = HashSet::new();
     // Repairs may take any time, so silence is no failure.
     loop {
-        let damaged = damaged(&replicas);
+        let damaged = damaged(replicas);
         let mut replicas_left = damaged.iter().map(|log| log.spec().replica);
         match replicas_left.find_map(|replica| replicas.damage.repair_failure(replica)) {
             Some(why) => {
@@ -82,13 +88,13 @@ pub(crate) async fn run(replicas: Arc<LocalReplicas>, task: Task) {
             let sources = others(&replicas.metadata, &replicas.topology, log);
             replicas.damage.update_sources(replica, sources);
             if replicas.damage.is_due(replica) && in_progress.insert(replica) {
-                let repair = repair_replica(&replicas, Arc::clone(log), &slots);
+                let repair = repair_replica(replicas, Arc::clone(log), &slots);
                 repairs.push(repair.map(move |()| replica));
             }
         }
         let pause = async {
             if !damaged.is_empty() {
-                report_damage(&replicas, &damaged).await;
+                report_damage(replicas, &damaged).await;
             }
             let _ = tokio::time::timeout(CHECK_INTERVAL, replicas.damage.wait_for_damage()).await;
         };
@@ -162,7 +168,7 @@ async fn send_report(replicas: &LocalReplicas, broker: i32, report: &pb::Damaged
 
 async fn repair_replica(replicas: &LocalReplicas, log: Arc<RaftLog>, slots: &Semaphore) {
     // Consumers must not wait for the repairs of other partitions.
-    transfer_leadership(replicas, &log).await;
+    leadership::transfer_leadership(replicas, &log).await;
     let (_slot, replica) = (slots.acquire().await, log.spec().replica);
     let others = others(&replicas.metadata, &replicas.topology, &log);
     let has_help = log.broken().is_none()
@@ -233,26 +239,6 @@ fn others(metadata: &Frontend, topology: &Topology, log: &RaftLog) -> Vec<i32> {
     let leader = topology.leader_of(topic, number).map(|(_, id)| id);
     brokers.sort_by_key(|broker| (topology.has_disk_failed(*broker), Some(*broker) != leader));
     brokers
-}
-
-/// Transfers leadership to an undamaged replica, if there is one.
-async fn transfer_leadership(replicas: &LocalReplicas, log: &RaftLog) {
-    let (topic, number) = partition_of(log);
-    let hosted = replicas.topology.hosted(topic, number);
-    let Some(hosted) = hosted.filter(|hosted| hosted.leader_state().is_local) else {
-        return;
-    };
-    let live = replicas.topology.connected_brokers();
-    let is_whole = |broker: &i32| {
-        *broker != replicas.topology.me()
-            && live.contains(broker)
-            && !replicas.topology.has_disk_failed(*broker)
-            && !replicas.damage.is_reported(topic, number, *broker)
-    };
-    if let Some(to) = hosted.in_sync().into_iter().find(is_whole) {
-        let handed = replicas.transfer_local_leadership(hosted, to).await;
-        tracing::info!(%topic, partition = number, to, ?handed, "transferring leadership away from a damaged replica");
-    }
 }
 
 async fn blocking<T: Send + 'static>(

@@ -56,6 +56,14 @@ async fn a_bad_sector_of_a_running_leader_is_rewritten() {
     assert_eq!(hit.disk.stats().mapped_bad_sectors, 0);
 }
 
+/// Injects read errors that outlast the rewrite of the sector, so that no repair succeeds.
+fn fail_reads(disk: &FaultDisk, file: &Path) {
+    disk.bad_sector(file, 2).unwrap();
+    for _ in 0..4000 {
+        disk.inject(Fault::ReadError, file.to_str().unwrap(), 0);
+    }
+}
+
 #[apply(scenario!)]
 async fn kafka_consumers_are_not_sent_to_an_unreadable_replica_in_their_rack() {
     let cluster = Cluster::start(3).await;
@@ -84,12 +92,8 @@ async fn kafka_consumers_are_not_sent_to_an_unreadable_replica_in_their_rack() {
     })
     .await;
 
-    // The read errors outlast the rewrite of the sector, so no repair succeeds.
     let file = segments(&hit.disk, &topic, number).pop().unwrap();
-    hit.disk.bad_sector(&file, 2).unwrap();
-    for _ in 0..4000 {
-        (hit.disk).inject(Fault::ReadError, file.to_str().unwrap(), 0);
-    }
+    fail_reads(&hit.disk, &file);
     let code = read(&following.call(&fetch, 12).await)[0].1;
     assert_eq!(code, Code::NotLeaderOrFollower.number());
     let response = until("the leader serves them", async || is_sent_to(-1).await).await;
@@ -98,6 +102,40 @@ async fn kafka_consumers_are_not_sent_to_an_unreadable_replica_in_their_rack() {
     hit.disk.forget_planned();
     await_repaired(hit).await;
     until("a redirect again", async || is_sent_to(hit.id).await).await;
+}
+
+#[apply(scenario!)]
+async fn a_damaged_leader_hands_over_between_its_repair_attempts() {
+    let cluster = Cluster::start(3).await;
+    let topic = cluster.topic("t", 1, 3).await;
+    let leader = cluster.preferred_leader("t", 0).await;
+    let request = once("t", 0, &"x".repeat(4000), None);
+    put(cluster.at(leader).channel(), request).await.unwrap();
+    let damage = async |member: &Member| {
+        let mut kafka = Client::connect(member.broker().kafka_addr().unwrap()).await;
+        let fetch = from_offsets("t", &[(0, 0)]);
+        until("the record is served", async || {
+            read(&kafka.call(&fetch, 12).await)[0].2.pop()
+        })
+        .await;
+        let file = segments(&member.disk, &topic, 0).pop().unwrap();
+        fail_reads(&member.disk, &file);
+        assert_ne!(read(&kafka.call(&fetch, 12).await)[0].1, 0);
+    };
+    // Repairs are retried 63 s and 123 s after the damage, so the followers' attempt after their
+    // recovery comes 50 s before the leader's.
+    let healed = cluster.at(leader % 3 + 1);
+    for follower in cluster.up().filter(|member| member.id != leader) {
+        damage(follower).await;
+    }
+    tokio::time::sleep(Duration::from_secs(50)).await;
+    damage(cluster.at(leader)).await;
+    tokio::time::sleep(Duration::from_secs(66)).await;
+    assert_eq!(cluster.leader("t", 0).await.leader_id, Some(leader));
+    healed.disk.forget_planned();
+    await_repaired(healed).await;
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    assert_eq!(cluster.leader("t", 0).await.leader_id, Some(healed.id));
 }
 
 #[apply(scenario!)]
