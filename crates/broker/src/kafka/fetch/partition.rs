@@ -125,7 +125,11 @@ impl FetchPartition {
         };
         match retry.run(session, try_open).await {
             Ok(reader) => {
-                if reader.leads() {
+                // Clients bring a follower's OFFSET_OUT_OF_RANGE back to the leader, and reset their
+                // position only if the leader repeats it.
+                let ends = reader.ends();
+                let is_in_range = (ends.log_start..=ends.high_watermark).contains(&reading.offset);
+                if reader.leads() && is_in_range {
                     self.pending.preferred_replica =
                         session.preferred_read_replica(reader.topic(), id.partition, rack);
                 }

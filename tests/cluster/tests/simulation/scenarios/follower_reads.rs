@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use timberline_client::{Client, ClientOptions, TrimTarget};
+use timberline_kafka::Code;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::*;
+use timberline_test_cluster::kafka::{self, from_offsets};
 use timberline_test_cluster::*;
 
 /// Reads partition 0 from one broker, starting at a given offset.
@@ -306,4 +309,39 @@ async fn a_reassigned_replica_redirects_its_readers() {
     let mut other_reader = ReplicaReader::open(any, &topic, 0).await;
     other_reader.read_until_count(reader.read.len()).await;
     load.check(&cluster).await;
+}
+
+/// The expected responses are those of Kafka 4.3.1 with its `RackAwareReplicaSelector`.
+#[apply(scenario!)]
+async fn a_kafka_consumer_outside_the_log_is_not_redirected() {
+    let cluster = Cluster::start(3).await;
+    cluster.topic("t", 1, 3).await;
+    let leader = cluster.at(cluster.preferred_leader("t", 0).await);
+    for _ in 0..20 {
+        let request = once("t", 0, "v", None);
+        put(leader.channel(), request).await.unwrap();
+    }
+    let options = ClientOptions::default().bootstrap(cluster.addresses());
+    let client = Client::connect(options).await.unwrap();
+    let target = [TrimTarget {
+        partition: 0,
+        before_offset: Some(10),
+    }];
+    client.admin().trim("t", &target, false).await.unwrap();
+    let follower = leader.id % 3 + 1;
+    let mut kafka = kafka::Client::connect(leader.broker().kafka_addr().unwrap()).await;
+    let out_of_range = (Code::OffsetOutOfRange.number(), -1);
+    for (offset, expected) in [
+        (9, out_of_range),
+        (10, (0, follower)),
+        (20, (0, follower)),
+        (21, out_of_range),
+    ] {
+        let mut fetch = from_offsets("t", &[(0, offset)]);
+        fetch.rack_id = rack(follower);
+        let response = kafka.call(&fetch, 12).await;
+        let data = &response.responses[0].partitions[0];
+        let seen = (data.error_code, data.preferred_read_replica);
+        assert_eq!(seen, expected, "offset {offset}");
+    }
 }
