@@ -2,6 +2,7 @@
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::{delete_records, list_offsets};
+use timberline_test_support::until;
 
 use super::client::Client;
 use super::transactions::start;
@@ -53,10 +54,12 @@ async fn lookups_by_time_respect_the_isolation_level() {
 async fn one_request_looks_up_a_time_in_many_partitions() {
     let (broker, mut kafka) = start().await;
     broker.topic("wide", 1001, &[]).await;
-    assert_eq!(
-        list(&mut kafka, ("wide", 1001), 1, 1).await,
-        [(0, -1); 1001]
-    );
+    let is_new = |(code, _): &(i16, i64)| *code == Code::OffsetNotAvailable.number();
+    let results = until("every new leader has committed an entry", async || {
+        let results = list(&mut kafka, ("wide", 1001), 1, 1).await;
+        (!results.iter().any(is_new)).then_some(results)
+    });
+    assert_eq!(results.await, [(0, -1); 1001]);
 }
 
 #[tokio::test]
