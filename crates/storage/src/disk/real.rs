@@ -324,11 +324,31 @@ impl RealFile {
         let advise = |from, len, advice| {
             let _ = rustix::fs::fadvise(&self.file, from, std::num::NonZeroU64::new(len), advice);
         };
-        advise(from, to - from, Advice::DontNeed);
+        for run in self.uncached_runs(from..to) {
+            advise(run.start, run.end - run.start, Advice::DontNeed);
+        }
         advise(0, 0, Advice::Random);
         let read = self.read_cached(pos, buf);
         advise(0, 0, Advice::Normal);
         read
+    }
+
+    /// Returns the runs of pages that may belong to a failed unit. The other pages must stay
+    /// cached: a reader may hold a slice of one, and gets SIGBUS if it cannot be read again.
+    fn uncached_runs(&self, range: Range<u64>) -> Vec<Range<u64>> {
+        let mut runs = self.uncached_parts(range.clone(), rustix::param::page_size());
+        runs.dedup_by(|next, run| {
+            let is_adjacent = run.end == next.start;
+            if is_adjacent {
+                run.end = next.end;
+            }
+            is_adjacent
+        });
+        // A read has just failed, so an empty result means that `mincore` cannot tell.
+        if runs.is_empty() {
+            runs.push(range);
+        }
+        runs
     }
 
     /// Fallback without direct I/O: drops the clean pages, then reads through the cache.
@@ -586,5 +606,30 @@ fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
             Err(e) if e.kind() == ErrorKind::Interrupted => {}
             other => return other,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_retried_read_leaves_cached_neighbors_in_memory() {
+        const LEN: usize = 256 << 10;
+        let file = RealFile {
+            file: Arc::new(tempfile::tempfile().unwrap()),
+            direct_writer: OnceLock::new(),
+            direct_unsupported: Arc::default(),
+            quota: Arc::default(),
+        };
+        file.write_at(0, &[&vec![7; LEN]]).unwrap();
+        file.sync().unwrap();
+        let map = file.map(CACHE_UNIT_MAX).unwrap();
+        assert!(map.is_resident(0, LEN));
+
+        let mut byte = [0];
+        assert_eq!(file.read_without_neighbors(0, &mut byte).unwrap(), 1);
+        assert_eq!(byte, [7]);
+        assert!(map.is_resident(0, LEN));
     }
 }
