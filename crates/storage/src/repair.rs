@@ -188,7 +188,7 @@ fn find_gaps(
             // The frame's header is intact; only its payload is lost.
             let end = Predecessor::of(&header);
             (pos + header.frame_len(), end, GapEnd::Entry(end))
-        } else if let Some((at, next)) = scan.next_intact(pos, before.index)? {
+        } else if let Some((at, next)) = scan.next_intact_by_sampling(pos, before.index)? {
             let end = Predecessor {
                 index: next.index - 1,
                 next_offset: next.base_offset,

@@ -21,6 +21,8 @@ const SMALL_FILE_BYTES: u64 = 4 << 20;
 const LARGE_FRAME_BYTES: usize = 128 << 10;
 /// Covers a frame's padding and the next header.
 const NEXT_HEADER_BYTES: usize = 8 + FRAME_HEADER_LEN;
+/// The distance between samples of an unreadable region is its length so far, divided by this.
+const SAMPLE_DIVISOR: u64 = 8;
 
 /// Reads frames of one file.
 pub(crate) struct FrameScan<'a> {
@@ -138,14 +140,38 @@ impl<'a> FrameScan<'a> {
         pos: u64,
         index: u64,
     ) -> Result<Option<(u64, FrameHeader)>> {
+        self.search(pos, index, false)
+    }
+
+    /// Like [`FrameScan::next_intact`], but only samples a large unreadable region, because readers
+    /// wait for the result and each failed read is slow. It can miss a short intact part of the
+    /// region, so the caller must not discard what it skips.
+    pub(crate) fn next_intact_by_sampling(
+        &mut self,
+        pos: u64,
+        index: u64,
+    ) -> Result<Option<(u64, FrameHeader)>> {
+        self.search(pos, index, true)
+    }
+
+    fn search(
+        &mut self,
+        pos: u64,
+        index: u64,
+        is_sampling: bool,
+    ) -> Result<Option<(u64, FrameHeader)>> {
         let mut at = pos + 8;
         // The file may be shorter than expected.
         let len = self.file.len();
         let len = len.map_err(Error::io(format!("reading {}", self.name)))?;
-        while at + FRAME_HEADER_LEN as u64 <= self.end.min(len) {
+        let end = self.end.min(len);
+        while at + FRAME_HEADER_LEN as u64 <= end {
             let header = self.header(at)?;
             if header == Err(FrameFault::Unreadable) {
-                at = (at + 1).next_multiple_of(SECTOR as u64);
+                at = match is_sampling {
+                    true => self.end_of_unreadable(at, end)?,
+                    false => (at + 1).next_multiple_of(SECTOR as u64),
+                };
                 continue;
             }
             if let Ok(header) = header {
@@ -157,6 +183,33 @@ impl<'a> FrameScan<'a> {
             at += 8;
         }
         Ok(None)
+    }
+
+    /// Returns the start of a readable sector after the one at `pos`, or of the first sector beyond
+    /// `end`. The number of failed reads is logarithmic in the distance.
+    fn end_of_unreadable(&mut self, pos: u64, end: u64) -> Result<u64> {
+        let (first, limit) = (pos / SECTOR as u64, end.div_ceil(SECTOR as u64));
+        let mut bad = first;
+        let mut good = loop {
+            let next = limit.min(bad + ((bad - first) / SAMPLE_DIVISOR).max(1));
+            if next == limit || self.is_readable(next)? {
+                break next;
+            }
+            bad = next;
+        };
+        while good - bad > 1 {
+            let middle = bad.midpoint(good);
+            match self.is_readable(middle)? {
+                true => good = middle,
+                false => bad = middle,
+            }
+        }
+        Ok(good * SECTOR as u64)
+    }
+
+    fn is_readable(&mut self, sector: u64) -> Result<bool> {
+        let read = self.load(sector * SECTOR as u64, 1, FrameFault::Short)?;
+        Ok(read != Err(FrameFault::Unreadable))
     }
 
     fn is_continued(&mut self, at: u64, header: &FrameHeader) -> Result<bool> {
@@ -180,10 +233,16 @@ impl<'a> FrameScan<'a> {
     ) -> Result<Result<&[u8], FrameFault>> {
         let have = self.buf_at..self.buf_at + self.buf.len() as u64;
         if !(have.contains(&pos) && pos + len as u64 <= have.end) {
-            let ahead = self.read_size(pos, len);
+            // The rest of the last sector cannot fail on its own, and saves the search many reads.
+            let sector_end = (pos + len as u64).next_multiple_of(SECTOR as u64);
+            let exact = (sector_end.min(self.end) - pos) as usize;
+            let ahead = match pos < self.exact_below {
+                true => exact,
+                false => self.read_size(pos, len),
+            };
             if !self.fill(pos, ahead)? {
                 self.exact_below = self.exact_below.max(pos + ahead as u64);
-                if ahead == len || !self.fill(pos, len)? {
+                if ahead <= exact || !self.fill(pos, exact)? {
                     self.buf.clear();
                     return Ok(Err(FrameFault::Unreadable));
                 }
@@ -196,7 +255,6 @@ impl<'a> FrameScan<'a> {
     /// The number of bytes to read when `len` bytes at `pos` are needed.
     fn read_size(&self, pos: u64, len: usize) -> usize {
         let ahead = match self.end <= SMALL_FILE_BYTES {
-            _ if pos < self.exact_below => return len,
             _ if len >= LARGE_FRAME_BYTES && !self.from_device => 0,
             true if budget::is_pacing() => budget::REQUEST_BYTES as usize,
             true => SMALL_READ_AHEAD,

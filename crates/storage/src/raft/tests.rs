@@ -1,5 +1,6 @@
 //! Log tests on an in-memory disk, with manually driven group commits.
 
+mod bad_regions;
 mod cache;
 mod checkpoints;
 mod deletion;

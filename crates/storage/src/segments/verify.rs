@@ -177,7 +177,7 @@ impl SegmentList {
         fault: FrameFault,
     ) -> Result<DamagedRange> {
         let from = before.next_offset;
-        let (pos_to, to) = match scan.next_intact(at, before.index)? {
+        let (pos_to, to) = match scan.next_intact_by_sampling(at, before.index)? {
             Some((pos, header)) => (pos, header.base_offset),
             None => (segment.end(), self.offset_after(segment)),
         };
