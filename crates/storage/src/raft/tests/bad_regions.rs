@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::snapshots::seal_all;
 use super::{batch, open, run_pending_work, spec};
 use crate::disk::{FaultDisk, SECTOR};
 use crate::repair::check_file;
@@ -29,10 +30,7 @@ impl Sealed {
         }
         log.commit_to(log.last_index());
         log.close_active(log.last_index()).unwrap();
-        run_pending_work(&store);
-        while let Some(seal) = store.begin_seal() {
-            store.run_seal(seal).unwrap();
-        }
+        seal_all(&store);
         store.checkpoint_now(false).unwrap();
         disk.evict_clean();
         let path = log.segments.read()[0].path.clone();
