@@ -144,8 +144,8 @@ impl<'a> FrameScan<'a> {
     }
 
     /// Like [`FrameScan::next_intact`], but only samples a large unreadable region, because readers
-    /// wait for the result and each failed read is slow. It can miss a short intact part of the
-    /// region, so the caller must not discard what it skips.
+    /// wait for the result and each failed read is slow. A short intact part of the region can
+    /// count as damaged, so recovery, which makes its result permanent, does not use this.
     pub(crate) fn next_intact_by_sampling(
         &mut self,
         pos: u64,
