@@ -166,7 +166,7 @@ fn bench_fails_promptly_when_the_broker_stays_down() {
         &["records succeeded", "not acknowledged within 5s", "next:"],
     );
     // The record was either in flight when the broker died or never sent.
-    let causes = ["cannot reach", "there is no connection"];
+    let causes = ["cannot reach", "leader is unreachable"];
     assert!(
         causes.iter().any(|cause| ran.err.contains(cause)),
         "{}",
