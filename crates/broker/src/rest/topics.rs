@@ -78,7 +78,7 @@ async fn offset_at(call: &Call<'_>, topic: &str, partition: i32, at: At) -> Resu
             .await?
             .results
             .pop()
-            .unwrap_or_default();
+            .ok_or_else(|| ApiError::new(Reason::Internal, "the response contains no result"))?;
         result
             .error
             .map_or(Ok(result.offset), |error| Err(ApiError::from_item(&error)))

@@ -514,6 +514,14 @@ impl Peers {
         timeout: Duration,
     ) -> Result<pb::ForwardResponse, ApiError> {
         let link = self.link(broker)?;
+        // The transport would report only a reset stream.
+        let bytes = prost::Message::encoded_len(&request);
+        if bytes > CALL_BYTES_MAX {
+            let message = format!(
+                "the request has {bytes} bytes, and a broker forwards at most {CALL_BYTES_MAX}; send it to broker {broker}, which serves it"
+            );
+            return Err(ApiError::new(Reason::MessageTooLarge, message));
+        }
         let ready = link.bulk.connection.lock().clone();
         let transport = (ready, self.tls());
         call(&link.address, timeout, transport, async |mut client| {

@@ -67,8 +67,8 @@ impl Session {
     /// Forwards a call to the leader named in a `NOT_LEADER` error.
     ///
     /// # Errors
-    /// Any error from the call, or the original error if the call is too large to forward or the
-    /// leader is unknown. After `PEER_UNREACHABLE` or `TIMEOUT`, the outcome is unknown.
+    /// Any error from the call, `MESSAGE_TOO_LARGE` with the leader's address, or the original error
+    /// if the response is too large to forward or the leader is unknown. After `PEER_UNREACHABLE` or `TIMEOUT`, the outcome is unknown.
     pub(super) async fn forward_to_leader<C: Call>(
         &self,
         (leader, redirect): (i32, &ApiError),
@@ -82,6 +82,10 @@ impl Session {
                 .await
                 .map_err(|error| match (error.reason, error.code) {
                     (Some(Reason::UnknownBroker), _) | (None, Code::OutOfRange) => redirect.clone(),
+                    (Some(Reason::MessageTooLarge), _) => ApiError {
+                        metadata: redirect.metadata.clone(),
+                        ..error
+                    },
                     _ => error,
                 })?,
         )

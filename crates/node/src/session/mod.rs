@@ -13,7 +13,8 @@
 //! - `confirm`: confirms metadata before reporting that something does not exist.
 //! - `forward`: calls served by another broker. `lookup`: in-memory lookups.
 //! - `transactions`: transactional writes. `queue_worker`, `locked_records`: the workers of queues.
-//! - `calls`: the unary calls. `outgoing`: writes for callers without a producer.
+//! - `calls`: the unary calls. `outcomes`: their items' results. `outgoing`: writes for callers
+//!   without a producer.
 //!
 //! **Invariants.** Protocol handlers reach logs, groups and metadata only through
 //! [`Session::allow`]. The HTTP listener serves a [`Node`]'s metrics, replicas and configuration
@@ -32,6 +33,7 @@ mod locked_records;
 mod login;
 mod lookup;
 mod member;
+mod outcomes;
 mod outgoing;
 mod overview;
 mod produce;

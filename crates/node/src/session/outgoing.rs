@@ -9,21 +9,20 @@ use futures::future::{BoxFuture, join_all};
 use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
-    FindDelayTopicRequest, ProduceOnceRequest, ProduceOnceResult, ProduceRecord,
+    FindDelayTopicRequest, ItemError, ProduceOnceRequest, ProduceOnceResult, ProduceRecord,
 };
 
+use super::calls::produce_once::checks::{check_delayed, check_record, validate};
 use super::calls::produce_once::{
-    check_delayed, check_record, choose_partition, validate, yield_periodically,
+    CALL_BYTES_MAX, Stored, choose_partition, records_per_call, results, yield_periodically,
 };
 use super::calls::{delays, queues::named};
+use super::outcomes::Outcomes;
+use super::produce::check_timestamp;
 use super::{Flow, MetadataRetry, Operation, Session};
 use crate::registry::Encoder;
 use crate::replication::partition::TopicHandle;
 
-/// Maximum size of the records in one call, which another broker may have to serve.
-const CALL_BYTES_MAX: usize = 3 << 20;
-/// Maximum number of records in one call, whose batches the leader builds without yielding.
-const CALL_RECORDS_MAX: usize = 8192;
 /// A record's tag and length in a request.
 const RECORD_OVERHEAD_BYTES: usize = 2;
 const LEADER_WAIT: Duration = Duration::from_secs(5);
@@ -75,7 +74,7 @@ impl Session {
                     .map(|at| at.record.encoded_len() + RECORD_OVERHEAD_BYTES);
                 self.charge_quota(Flow::Produce, "", bytes.sum());
             }
-            let mut results = vec![ProduceOnceResult::default(); records.len()];
+            let mut partitions = Vec::with_capacity(records.len());
             let (mut groups, mut keyless) = (BTreeMap::<_, (Vec<_>, Vec<_>)>::new(), None);
             for (
                 index,
@@ -97,6 +96,7 @@ impl Session {
                     }
                 });
                 let (indexes, records) = groups.entry((is_delayed, partition)).or_default();
+                partitions.push(partition);
                 indexes.push(index);
                 records.push(record);
             }
@@ -105,15 +105,17 @@ impl Session {
                 .map(|((is_delayed, partition), (indexes, records))| {
                     let topic = &topics[usize::from(is_delayed)].name;
                     async move {
-                        indexes
-                            .into_iter()
-                            .zip(self.write_partition(topic, partition, records).await)
+                        (
+                            indexes,
+                            self.write_partition(topic, partition, records).await,
+                        )
                     }
                 });
-            for (index, result) in join_all(writes).await.into_iter().flatten() {
-                results[index] = result;
+            let mut outcomes = Outcomes::new(partitions.len());
+            for (indexes, decided) in join_all(writes).await {
+                outcomes.set(&indexes, decided);
             }
-            Ok(results)
+            Ok(results(outcomes, partitions))
         })
     }
 
@@ -177,21 +179,15 @@ impl Session {
                 format!("it exceeds {CALL_BYTES_MAX} bytes"),
             ));
         }
-        if let Some(timestamp) = record.timestamp_ms {
-            let (config, now) = (topic.config.load(), self.now_ms());
-            let limit = if timestamp < now {
-                config.timestamp_before_ms
-            } else {
-                config.timestamp_after_ms
-            };
-            if timestamp < 0
-                || !config.log_append_time && limit.is_some_and(|ms| timestamp.abs_diff(now) > ms)
-            {
-                return Err(ApiError::invalid(
-                    "timestamp",
-                    "its timestamp is negative, or beyond the topic's message.timestamp limits",
-                ));
-            }
+        let is_refused = |timestamp| {
+            timestamp < 0
+                || check_timestamp(&topic.config.load(), self.now_ms(), (0, timestamp)).is_err()
+        };
+        if record.timestamp_ms.is_some_and(is_refused) {
+            return Err(ApiError::invalid(
+                "timestamp",
+                "its timestamp is negative, or beyond the topic's message.timestamp limits",
+            ));
         }
         check_record(&self.node, topic, record)
     }
@@ -202,18 +198,11 @@ impl Session {
         topic: &str,
         partition: i32,
         records: Vec<ProduceRecord>,
-    ) -> Vec<ProduceOnceResult> {
-        let (mut results, began) = (Vec::<ProduceOnceResult>::new(), Instant::now());
-        while results.len() < records.len() {
-            let (rest, mut bytes) = (&records[results.len()..], 0);
-            let count = rest
-                .iter()
-                .take(CALL_RECORDS_MAX)
-                .take_while(|record| {
-                    bytes += record.encoded_len();
-                    bytes <= CALL_BYTES_MAX
-                })
-                .count();
+    ) -> Vec<Result<Stored, ItemError>> {
+        let (mut outcomes, began) = (Vec::new(), Instant::now());
+        while outcomes.len() < records.len() {
+            let rest = &records[outcomes.len()..];
+            let count = records_per_call(rest);
             let request = ProduceOnceRequest {
                 topic: Some(named(topic)),
                 partition: Some(partition),
@@ -223,7 +212,7 @@ impl Session {
             let error = match self.call(request).await {
                 Ok(response) => {
                     let error = response.results.iter().find_map(|at| at.error.clone());
-                    results.extend(response.results);
+                    outcomes.extend(response.results.into_iter().map(Stored::from_result));
                     error
                 }
                 // As errors of the whole call, these mean that nothing was written.
@@ -236,17 +225,10 @@ impl Session {
                 }
                 Err(error) => Some(error.to_item()),
             };
-            if error.is_some() {
-                results.resize(
-                    records.len(),
-                    ProduceOnceResult {
-                        partition,
-                        offset: 0,
-                        error,
-                    },
-                );
+            if let Some(error) = error {
+                outcomes.resize(records.len(), Err(error));
             }
         }
-        results
+        outcomes
     }
 }

@@ -19,6 +19,7 @@ use crate::replication::ack::{AckSink, Ticket};
 use crate::replication::partition::{Outcome, Partition, TopicHandle};
 use crate::replication::shard::Work;
 use crate::replication::trace::Arrived;
+use crate::transactions::is_transactional_producer;
 
 /// The timestamp of a record that has none.
 const NO_TIMESTAMP: i64 = -1;
@@ -253,6 +254,10 @@ pub(super) fn check_batch(
         let reason = "a transactional batch requires a transactional id";
         return Err(ApiError::invalid("batch", reason));
     }
+    // Like Kafka, its protocol accepts such a batch between two transactions.
+    if mode == ProduceMode::Sequential {
+        check_not_transactional(header.producer_id)?;
+    }
     if header.timestamp_type() == TimestampType::LogAppendTime {
         return Err(ApiError::invalid(
             "batch",
@@ -291,6 +296,18 @@ pub(super) fn check_batch(
         .map_err(|error| api_errors::from_record(&error))
 }
 
+/// Rejects a write outside a transaction by a transactional producer. Neither an abort nor fencing
+/// would apply to it.
+pub(super) fn check_not_transactional(producer_id: i64) -> Result<(), ApiError> {
+    if !is_transactional_producer(producer_id) {
+        return Ok(());
+    }
+    let message = format!(
+        "producer {producer_id} is transactional, so it can write only transactional batches on a Produce stream; for other writes, get a producer ID from InitProducer"
+    );
+    Err(ApiError::invalid("producer_id", message))
+}
+
 /// Applies the topic's limits on timestamps to a batch whose largest one is `newest`.
 fn check_timestamps(
     node: &Node,
@@ -298,30 +315,40 @@ fn check_timestamps(
     batch: &Batch,
     newest: i64,
 ) -> Result<(), ApiError> {
-    let (before, after) = (config.timestamp_before_ms, config.timestamp_after_ms);
-    if before.is_none() && after.is_none() {
+    if config.timestamp_before_ms.is_none() && config.timestamp_after_ms.is_none() {
         return Ok(());
     }
     let now = crate::now_ms();
-    let low = before.map_or(i64::MIN, |ms| now.saturating_sub_unsigned(ms));
-    let high = after.map_or(i64::MAX, |ms| now.saturating_add_unsigned(ms));
     // The common case needs no second pass over the records.
-    if before.is_none() && newest <= high {
+    if config.timestamp_before_ms.is_none() && check_timestamp(config, now, (0, newest)).is_ok() {
         return Ok(());
     }
     let invalid = |error| api_errors::from_record(&error);
     let records = batch.records(&batch_limits(&node.config, config));
     for (index, record) in records.map_err(invalid)?.enumerate() {
-        let timestamp = record.map_err(invalid)?.timestamp;
-        if timestamp != NO_TIMESTAMP && !(low..=high).contains(&timestamp) {
-            let side = if timestamp < low { "before" } else { "after" };
-            let message = format!(
-                "the timestamp of record {index} of the batch, {timestamp}, is further from the broker's clock, {now}, than the topic's message.timestamp.{side}.max.ms allows"
-            );
-            return Err(ApiError::invalid("timestamp", message));
-        }
+        check_timestamp(config, now, (index, record.map_err(invalid)?.timestamp))?;
     }
     Ok(())
+}
+
+/// Applies the topic's limits to the timestamp of the record at `index`.
+pub(super) fn check_timestamp(
+    config: &TopicConfig,
+    now: i64,
+    (index, timestamp): (usize, i64),
+) -> Result<(), ApiError> {
+    let (side, limit) = match timestamp < now {
+        true => ("before", config.timestamp_before_ms),
+        false => ("after", config.timestamp_after_ms),
+    };
+    let is_exempt = timestamp == NO_TIMESTAMP || config.log_append_time;
+    if is_exempt || limit.is_none_or(|ms| timestamp.abs_diff(now) <= ms) {
+        return Ok(());
+    }
+    let message = format!(
+        "the timestamp of record {index} of the batch, {timestamp}, is further from the broker's clock, {now}, than the topic's message.timestamp.{side}.max.ms allows"
+    );
+    Err(ApiError::invalid("timestamp", message))
 }
 
 /// The bounds on a batch for this topic.

@@ -33,7 +33,7 @@ use timberline_state::transactions::{
 };
 use tokio::sync::{Notify, oneshot};
 
-pub(crate) use self::task::{lowest_producer_id, serial_number};
+pub(crate) use self::task::{is_transactional_producer, lowest_producer_id, serial_number};
 use crate::base::config::BrokerConfig;
 use crate::base::tasks::Task;
 use crate::coordinator::{

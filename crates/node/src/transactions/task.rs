@@ -28,6 +28,11 @@ pub(super) fn coordinator_of(producer: i64) -> Option<i32> {
     (producer >= FIRST_PRODUCER_ID).then_some(last_bits as i32)
 }
 
+/// Whether a producer ID belongs to a transactional ID.
+pub(crate) fn is_transactional_producer(producer: i64) -> bool {
+    coordinator_of(producer).is_some()
+}
+
 /// The value of the cluster's counter from which a producer ID was made.
 pub(crate) fn serial_number(producer: i64) -> i64 {
     match producer >= FIRST_PRODUCER_ID {

@@ -172,7 +172,7 @@ pub struct ProduceBatch {
     #[prost(bytes = "bytes", tag = "4")]
     pub batch: ::prost::bytes::Bytes,
     /// Set for a batch whose header marks it as transactional. The leader adds the partition to the
-    /// transaction.
+    /// transaction. Other batches of a transactional producer are refused.
     #[prost(string, tag = "5")]
     pub transactional_id: ::prost::alloc::string::String,
 }
@@ -282,6 +282,8 @@ pub struct ProduceOnceRequest {
     pub partition: ::core::option::Option<i32>,
     #[prost(message, repeated, tag = "3")]
     pub records: ::prost::alloc::vec::Vec<ProduceRecord>,
+    /// From InitProducer. The call is then one batch, which is written whole or not at all. The ID of a
+    /// transactional producer is refused, because this call is never part of a transaction.
     #[prost(int64, optional, tag = "4")]
     pub producer_id: ::core::option::Option<i64>,
     #[prost(int32, optional, tag = "5")]
@@ -312,11 +314,16 @@ pub struct ProduceOnceResponse {
 pub struct ProduceOnceResult {
     #[prost(int32, tag = "1")]
     pub partition: i32,
+    /// Meaningless if `error` is set.
     #[prost(int64, tag = "2")]
     pub offset: i64,
-    /// Set if the record was rejected.
+    /// Set unless the record is stored. After STORAGE_POISONED, DRAINING, TIMEOUT, PEER_UNREACHABLE,
+    /// DUPLICATE_SEQUENCE or INTERNAL, it may still be stored.
     #[prost(message, optional, tag = "3")]
     pub error: ::core::option::Option<ItemError>,
+    /// An earlier call with the same sequence numbers has written the record, at `offset`.
+    #[prost(bool, tag = "4")]
+    pub duplicate: bool,
 }
 /// Generated client implementations.
 pub mod producer_service_client {

@@ -329,5 +329,14 @@ async fn plain_records_in_one_call() {
         .unwrap()
         .into_inner()
         .results;
-    assert_eq!(first, again);
+    let outcome = |result: &timberline_proto::v1::ProduceOnceResult| {
+        (result.offset, result.error.is_some(), result.duplicate)
+    };
+    assert_eq!(
+        [outcome(&first[0]), outcome(&again[0])],
+        [
+            (first[0].offset, false, false),
+            (first[0].offset, false, true)
+        ]
+    );
 }

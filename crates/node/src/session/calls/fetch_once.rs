@@ -1,5 +1,7 @@
 //! `FetchOnce`: a long poll that returns decoded records from the partition's leader.
 
+use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +15,8 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::base::api_errors;
 use crate::base::lifecycle::{Lifecycle, Phase};
-use crate::replication::partition::Signal;
+use crate::node::Node;
+use crate::replication::partition::{Signal, TopicHandle};
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::reader::{Isolation, ReadOptions, Reader};
 use crate::session::{Flow, Operation, Session, blocking};
@@ -141,6 +144,45 @@ async fn fetch_locally(
         high_watermark: ends.high_watermark,
         log_start_offset: ends.log_start,
     })
+}
+
+/// Reads the committed records in `offsets` that retention and compaction have left, without
+/// authorization. The range must be that of one batch.
+pub(super) async fn read_retained(
+    node: &Node,
+    topic: &Arc<TopicHandle>,
+    partition: i32,
+    offsets: Range<i64>,
+) -> Result<Vec<Record>, ApiError> {
+    let log_start = node.replicas.readable(topic, partition)?.ends().log_start;
+    let (mut offset, mut records) = (offsets.start.max(log_start), Vec::new());
+    while offset < offsets.end {
+        let options = ReadOptions {
+            offset,
+            any_replica: false,
+            include_withheld: true,
+            isolation: Isolation::Uncommitted,
+        };
+        let mut reader = Reader::new(&node.replicas, topic, partition, options)?;
+        let bounds = FetchBounds {
+            offset,
+            records: (offsets.end - offset) as usize,
+            bytes: BYTES_DEFAULT,
+            deadline: Instant::now(),
+        };
+        let page = read(&node.lifecycle, &mut reader, &bounds).await;
+        let page = page.map_err(|error| reader.client_error(error))?;
+        if page.next_offset <= offset {
+            return Err(api_errors::end_unknown());
+        }
+        offset = page.next_offset;
+        records.extend(
+            page.records
+                .into_iter()
+                .filter(|one| one.offset < offsets.end),
+        );
+    }
+    Ok(records)
 }
 
 /// Reads records within the bounds, waiting until the deadline for the first. The first record is

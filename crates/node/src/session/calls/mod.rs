@@ -26,6 +26,7 @@ mod partitions;
 mod placement;
 mod procedures;
 pub(super) mod produce_once;
+mod producers;
 pub(super) mod queues;
 mod registry;
 mod tier;
@@ -144,7 +145,7 @@ calls! {
     "DescribeTopic" local Reads Describe Named(q.topic.as_ref()), v1::DescribeTopicRequest => v1::DescribeTopicResponse, topics::describe;
     "DescribeConfig" local Reads DescribeConfigs Named(q.topic.as_ref()), v1::DescribeConfigRequest => v1::DescribeConfigResponse, topics::config;
     // Records.
-    "InitProducer" change Ordinary IdempotentWrite Visible, v1::InitProducerRequest => v1::InitProducerResponse, produce_once::init;
+    "InitProducer" change Ordinary IdempotentWrite Visible, v1::InitProducerRequest => v1::InitProducerResponse, producers::init;
     "ProduceOnce" local Ordinary Write Named(q.topic.as_ref()), v1::ProduceOnceRequest => v1::ProduceOnceResponse, produce_once::produce_once;
     "VerifyTier" local Reads Read Named(q.topic.as_ref()), v1::VerifyTierRequest => v1::VerifyTierResponse, tier::verify;
     "SkipLostRecords" local Audited Delete Named(q.topic.as_ref()), v1::SkipLostRecordsRequest => v1::SkipLostRecordsResponse, tier::skip_lost;

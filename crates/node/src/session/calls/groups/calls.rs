@@ -29,6 +29,7 @@ use crate::groups::Handle;
 use crate::replication::partition::Directory;
 use crate::replication::partition::TopicHandle;
 use crate::session::confirm::is_known;
+use crate::session::outcomes::undecided;
 use crate::session::{Operation, Resource, Session};
 
 /// The retry delay suggested while a group has offsets pending in a transaction.
@@ -189,16 +190,14 @@ pub(super) async fn reset_offsets(
         group,
         offsets,
     });
-    let outcomes = match reply.await? {
-        GroupResponse::Items(outcomes) => outcomes,
+    let mut outcomes = match reply.await? {
+        GroupResponse::Items(outcomes) => outcomes.into_iter().map(convert::item_outcome),
         other => return Err(unexpected(other)),
     };
     node.groups.histories.forget_progress(&request.group_id);
-    let pending = results.iter_mut().filter(|entry| good(entry).is_some());
-    for ((_, result), outcomes) in pending.zip(outcomes) {
-        result.error = outcomes
-            .err()
-            .map(|(_, reason)| convert::error(&reason).to_item());
+    for (_, result) in results.iter_mut().filter(|entry| good(entry).is_some()) {
+        let outcome = outcomes.next();
+        result.error = outcome.map_or_else(|| Some(undecided().to_item()), Result::err);
     }
     Ok(ResetOffsetsResponse {
         results: results.into_iter().map(|(_, result)| result).collect(),
@@ -455,11 +454,11 @@ pub(super) async fn delete_offsets(
     match reply.await? {
         GroupResponse::Items(outcomes) => {
             let results = outcomes.into_iter().map(|entry| {
-                let result = convert::item_result(entry);
+                let (Ok(tp) | Err((tp, _))) = entry;
                 DeleteOffsetsResult {
-                    topic_id: result.topic_id,
-                    partition: result.partition,
-                    error: result.error,
+                    topic_id: id_bytes(convert::uuid(tp.topic)),
+                    partition: tp.partition as i32,
+                    error: convert::item_outcome(entry).err(),
                 }
             });
             let results: Vec<_> = results.collect();

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
@@ -13,12 +14,14 @@ use timberline_state::groups::core::api::{CommitItem, GroupResponse, Input};
 use timberline_state::groups::core::transactions::InTransaction;
 use timberline_state::groups::core::{Groups, check_group_id};
 use timberline_state::groups::parts::Tp;
+use timberline_state::metadata::table::id_bytes;
 
 use super::calls::{check_count, unexpected};
 use super::{convert, lag};
 use crate::coordinator::{Location, Queued};
 use crate::groups::Handle;
 use crate::session::confirm::is_known;
+use crate::session::outcomes::Outcomes;
 use crate::session::{Call, Operation, Resource, Session};
 
 /// The pending response to a queued commit.
@@ -74,8 +77,10 @@ impl Session {
 
 /// A commit in progress.
 struct Committing {
-    /// One result per item, already filled in for rejected items.
-    results: Vec<CommitResult>,
+    /// Each item's topic ID, if it is known, and partition.
+    partitions: Vec<(Bytes, i32)>,
+    /// Already decided for rejected items.
+    outcomes: Outcomes<()>,
     /// The result indexes of the queued items.
     indexes: Vec<usize>,
     /// The request queued at the coordinator, or `None` if no item was queued.
@@ -83,18 +88,24 @@ struct Committing {
 }
 
 impl Committing {
-    async fn response(self) -> Result<CommitResponse, ApiError> {
-        let mut results = self.results;
+    async fn response(mut self) -> Result<CommitResponse, ApiError> {
         if let Some(queued) = self.queued {
-            let outcomes = match queued.response().await? {
-                GroupResponse::Items(outcomes) => outcomes,
+            let decided = match queued.response().await? {
+                GroupResponse::Items(decided) => decided,
                 other => return Err(unexpected(other)),
             };
-            for (at, result) in self.indexes.into_iter().zip(outcomes) {
-                results[at] = convert::item_result(result);
-            }
+            let decided = decided.into_iter().map(convert::item_outcome);
+            self.outcomes.set(&self.indexes, decided);
         }
-        Ok(CommitResponse { results })
+        let results = self.outcomes.finish().zip(self.partitions);
+        let results = results.map(|(outcome, (topic_id, partition))| CommitResult {
+            topic_id,
+            partition,
+            error: outcome.err(),
+        });
+        Ok(CommitResponse {
+            results: results.collect(),
+        })
     }
 }
 
@@ -205,7 +216,8 @@ async fn queue(
         node.controller.await_current_metadata().await?;
     }
     // Reject invalid and unauthorized items now; the coordinator handles the rest.
-    let mut results = vec![CommitResult::default(); request.items.len()];
+    let mut outcomes = Outcomes::new(request.items.len());
+    let mut partitions = Vec::with_capacity(request.items.len());
     let mut indexes = Vec::with_capacity(request.items.len());
     let mut items = Vec::with_capacity(request.items.len());
     let mut anywhere = Vec::with_capacity(request.items.len());
@@ -216,6 +228,7 @@ async fn queue(
             .and_then(|topic| Ok((topic, convert::partition(item.partition)?)));
         match named {
             Ok((topic, partition)) => {
+                partitions.push((id_bytes(convert::uuid(topic)), item.partition));
                 indexes.push(at);
                 items.push(CommitItem {
                     tp: Tp { topic, partition },
@@ -231,14 +244,15 @@ async fn queue(
                 anywhere.push(item.anywhere);
             }
             Err(error) => {
-                results[at].partition = item.partition;
-                results[at].error = Some(error.to_item());
+                partitions.push((Bytes::new(), item.partition));
+                outcomes.fail(&[at], &error);
             }
         }
     }
     if items.is_empty() {
         return Ok(Committing {
-            results,
+            partitions,
+            outcomes,
             indexes,
             queued: None,
         });
@@ -261,7 +275,8 @@ async fn queue(
         },
     });
     Ok(Committing {
-        results,
+        partitions,
+        outcomes,
         indexes,
         queued: Some(queued.await?),
     })

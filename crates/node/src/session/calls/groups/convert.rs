@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
-    self, CommitResult, FetchOffsetsTopic, GroupMember, GroupState, GroupSummary, JoinAssignment,
+    self, FetchOffsetsTopic, GroupMember, GroupState, GroupSummary, ItemError, JoinAssignment,
     JoinFailure, JoinHello, StartPosition, TopicPartitions, TopicRef, join_response,
 };
 use timberline_state::groups::assign::Assignor;
@@ -273,16 +273,11 @@ pub(in crate::session) fn selection(
     Ok(OffsetSelection::Selected(selected))
 }
 
-pub(in crate::session) fn item_result(result: Result<Tp, (Tp, Error)>) -> CommitResult {
-    let (tp, cause) = match result {
-        Ok(tp) => (tp, None),
-        Err((tp, cause)) => (tp, Some(error(&cause).to_item())),
-    };
-    CommitResult {
-        topic_id: bytes(tp.topic),
-        partition: tp.partition as i32,
-        error: cause,
-    }
+/// The coordinator's decision on an item.
+pub(in crate::session) fn item_outcome(result: Result<Tp, (Tp, Error)>) -> Result<(), ItemError> {
+    result
+        .map(drop)
+        .map_err(|(_, cause)| error(&cause).to_item())
 }
 
 fn state(state: GroupPhase) -> i32 {

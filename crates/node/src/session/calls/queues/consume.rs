@@ -25,6 +25,7 @@ use crate::base::api_errors;
 use crate::base::lifecycle::Phase;
 use crate::peer::CALL_BYTES_MAX;
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
+use crate::session::outcomes::Outcomes;
 use crate::session::queue_worker::not_held;
 use crate::session::{Flow, MetadataRetry, Operation, QueueLimits, Session};
 
@@ -225,7 +226,7 @@ pub(in crate::session::calls) async fn acknowledge(
         let message = format!("a request can have at most {ACKNOWLEDGEMENTS_MAX} acknowledgements");
         return Err(ApiError::invalid("acknowledgements", message));
     }
-    let mut results = vec![AcknowledgeResult::default(); request.acknowledgements.len()];
+    let mut outcomes = Outcomes::new(request.acknowledgements.len());
     let mut by_partition = BTreeMap::<(Uuid, i32), Vec<Item>>::new();
     for (index, acknowledgement) in request.acknowledgements.iter().enumerate() {
         match parse(acknowledgement) {
@@ -233,7 +234,7 @@ pub(in crate::session::calls) async fn acknowledge(
                 let items = by_partition.entry((topic, receipt.partition)).or_default();
                 items.push((index, receipt, outcome));
             }
-            Err(error) => results[index].error = Some(error.to_item()),
+            Err(error) => outcomes.fail(&[index], &error),
         }
     }
     let request = &request;
@@ -256,16 +257,21 @@ pub(in crate::session::calls) async fn acknowledge(
             session.forward_to_leader((leader, &error), &forwarded, LEADER_RESPONSE_TIMEOUT);
         Ok(response.await?.results)
     });
-    for (items, outcome) in by_partition.values().zip(join_all(calls).await) {
-        for (at, (index, ..)) in items.iter().enumerate() {
-            match outcome.as_ref().map(|results| results.get(at)) {
-                Ok(Some(result)) => results[*index] = result.clone(),
-                Ok(None) => results[*index].error = Some(api_errors::task_ended().to_item()),
-                Err(error) => results[*index].error = Some(error.to_item()),
-            }
+    for (items, response) in by_partition.values().zip(join_all(calls).await) {
+        let indexes = Vec::from_iter(items.iter().map(|(index, ..)| *index));
+        let decided = |result: AcknowledgeResult| result.error.map_or(Ok(result.is_dropped), Err);
+        match response {
+            Ok(results) => outcomes.set(&indexes, results.into_iter().map(decided)),
+            Err(error) => outcomes.fail(&indexes, &error),
         }
     }
-    Ok(AcknowledgeResponse { results })
+    let results = outcomes.finish().map(|outcome| AcknowledgeResult {
+        is_dropped: outcome.as_ref().ok().copied().flatten(),
+        error: outcome.err(),
+    });
+    Ok(AcknowledgeResponse {
+        results: results.collect(),
+    })
 }
 
 async fn acknowledge_locally(

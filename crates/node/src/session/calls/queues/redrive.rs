@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::named;
 use crate::queues::leader::{KEY_BYTES_MAX, Origin};
 use crate::replication::positions::{PositionQuery, fetch_positions};
-use crate::session::calls::produce_once::{check_record, validate};
+use crate::session::calls::produce_once::checks::{check_record, validate};
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::{Operation, Session};
 
