@@ -30,7 +30,7 @@ use crate::backoff::Backoff;
 use crate::client::{Call, Client};
 use crate::connection::Connection;
 use crate::consumer::Position;
-use crate::error::{Error, Result, is_retriable};
+use crate::error::{Error, Result, check_result_count, is_retriable};
 use crate::ids::{TopicId, by_name};
 use crate::options::Isolation;
 use crate::types::{
@@ -258,12 +258,7 @@ impl Admin {
             Some(address) => self.client.call_broker(address, send).await?,
             None => self.client.call("TrimTopic", send).await?,
         };
-        if response.results.len() != targets.len() {
-            let (received, requested) = (response.results.len(), targets.len());
-            return Err(Error::Protocol {
-                message: format!("received {received} results for {requested} trim targets"),
-            });
-        }
+        check_result_count(response.results.len(), targets.len())?;
         let outcome = |result: v1::TrimResult| TrimOutcome {
             partition: result.partition,
             result: match &result.error {

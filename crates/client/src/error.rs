@@ -193,6 +193,17 @@ pub enum Error {
         limit: usize,
     },
 
+    /// A method of the [`RebalanceListener`](crate::RebalanceListener) panicked, or was cancelled at
+    /// its deadline.
+    #[error("the rebalance listener's `{method}` did not finish: {message}")]
+    #[non_exhaustive]
+    ListenerUnfinished {
+        /// The method's name.
+        method: &'static str,
+        /// The cause.
+        message: String,
+    },
+
     /// The broker violated the protocol.
     #[error(
         "protocol violation by the broker: {message}. Check that client and broker have compatible versions"
@@ -336,6 +347,16 @@ pub(crate) fn is_not_found(error: &ApiError) -> bool {
         error.reason,
         Some(Reason::UnknownTopic | Reason::UnknownPartition)
     )
+}
+
+/// A missing result is not a success.
+pub(crate) fn check_result_count(received: usize, requested: usize) -> Result<()> {
+    if received == requested {
+        return Ok(());
+    }
+    Err(Error::Protocol {
+        message: format!("received {received} results for {requested} items"),
+    })
 }
 
 impl From<ApiError> for Error {

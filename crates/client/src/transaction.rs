@@ -15,7 +15,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
 
 use crate::client::Client;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, check_result_count};
 use crate::group::{GroupConsumer, MemberState, OffsetCommit};
 use crate::ids::by_name;
 use crate::options::{ProducerOptions, builders, ensure};
@@ -250,22 +250,30 @@ impl Transaction<'_> {
     /// Cancel-safe: if the future is dropped before it completes, the record is not sent.
     ///
     /// # Errors
-    /// The same as for [`Producer::send`].
+    /// The same as for [`Producer::send`]. The transaction can then only be aborted.
     pub async fn send(&self, record: ProducerRecord) -> Result<()> {
-        drop(self.producer.producer.send(record).await?);
-        // A rejected record is not part of the transaction.
+        drop(self.required(self.producer.producer.send(record).await)?);
         self.producer.is_used.store(true, Ordering::Release);
         Ok(())
+    }
+
+    /// Prevents the commit if a part of the transaction has failed.
+    fn required<T>(&self, result: Result<T>) -> Result<T> {
+        result.inspect_err(|error| {
+            // Only the end of a used transaction clears its failure.
+            self.producer.is_used.store(true, Ordering::Release);
+            self.producer.producer.shared().fail_transaction(error);
+        })
     }
 
     /// Like [`Transaction::send`], but the record appears in its topic at `time`, or after the commit
     /// if that is later.
     ///
     /// # Errors
-    /// The same as for [`Producer::send_at`].
+    /// The same as for [`Producer::send_at`]. The transaction can then only be aborted.
     pub async fn send_at(&self, record: ProducerRecord, time: std::time::SystemTime) -> Result<()> {
-        self.send(self.producer.producer.delayed(record, time).await?)
-            .await
+        let delayed = self.producer.producer.delayed(record, time).await;
+        self.send(self.required(delayed)?).await
     }
 
     /// Waits until all records sent so far are acknowledged and visible to read-uncommitted
@@ -277,8 +285,8 @@ impl Transaction<'_> {
     /// The first failure, after which the transaction cannot commit.
     pub async fn flush(&self) -> Result<()> {
         let shared = self.producer.producer.shared();
-        let flushed = shared.flush().await;
-        shared.failure().map_or(flushed, Err)
+        let flushed = shared.flush().await?;
+        shared.failure().map_or_else(|| flushed.report(), Err)
     }
 
     /// Adds the consumer's current positions to the transaction. If it commits, the group resumes
@@ -293,7 +301,7 @@ impl Transaction<'_> {
     /// # Errors
     /// [`Error::InvalidOption`] if auto-commit is enabled; `MEMBER_FENCED` or `NOT_ASSIGNED` if
     /// a partition was revoked or lost since its records were returned, even if it has been assigned
-    /// again; or the request fails. In the latter cases, the transaction can only be aborted.
+    /// again; or the request fails. The transaction can then only be aborted.
     pub async fn commit_offsets(&mut self, consumer: &GroupConsumer) -> Result<()> {
         self.add_consumer_offsets(consumer, None).await
     }
@@ -336,7 +344,7 @@ impl Transaction<'_> {
             member_epoch: Some(member.epoch),
             items: offsets.into_iter().map(item).collect(),
         };
-        self.add_offsets(offsets).await
+        self.required(self.add_offsets(offsets).await)
     }
 
     async fn add_consumer_offsets(
@@ -344,23 +352,16 @@ impl Transaction<'_> {
         consumer: &GroupConsumer,
         offsets: Option<Vec<OffsetCommit>>,
     ) -> Result<()> {
-        let added = self
-            .add_offsets(consumer.commit_request(offsets.clone())?)
-            .await;
-        let confirmed = consumer.confirm_offsets(offsets.as_deref());
-        added?;
-        confirmed.inspect_err(|error| {
-            // Only the end of a used transaction clears its failure.
-            self.producer.is_used.store(true, Ordering::Release);
-            self.producer.producer.shared().record_failure(error);
-        })
+        let request = self.required(consumer.commit_request(offsets.clone()))?;
+        let added = self.add_offsets(request).await;
+        self.required(added.and(consumer.confirm_offsets(offsets.as_deref())))
     }
 
-    async fn add_offsets(&mut self, offsets: v1::CommitRequest) -> Result<()> {
+    async fn add_offsets(&self, offsets: v1::CommitRequest) -> Result<()> {
         if offsets.items.is_empty() {
             return Ok(());
         }
-        let producer = &*self.producer;
+        let (producer, count) = (&*self.producer, offsets.items.len());
         producer.is_used.store(true, Ordering::Release);
         let request = v1::AddOffsetsRequest {
             transactional_id: producer.id.to_string(),
@@ -371,22 +372,12 @@ impl Transaction<'_> {
             let request = request.clone();
             async move { connection.transaction().add_offsets(request).await }
         });
-        let response = call.await;
-        let rejection = match &response {
-            Ok(response) => {
-                let mut errors = response.results.iter().filter_map(|one| one.error.as_ref());
-                errors.next().map(|error| ApiError::from_item(error).into())
-            }
-            Err(error) => Some(error.clone()),
-        };
-        match rejection {
-            None => Ok(()),
-            Some(error) => {
-                // The records must not be committed without their offsets.
-                producer.producer.shared().record_failure(&error);
-                Err(error)
-            }
-        }
+        let results = call.await?.results;
+        check_result_count(results.len(), count)?;
+        let mut errors = results.iter().filter_map(|one| one.error.as_ref());
+        errors
+            .next()
+            .map_or(Ok(()), |error| Err(ApiError::from_item(error).into()))
     }
 
     /// Flushes all records and commits them together with the offsets. They are then visible to
@@ -395,7 +386,7 @@ impl Transaction<'_> {
     /// Not cancel-safe: after cancellation, the transaction may or may not be committed.
     ///
     /// # Errors
-    /// - The error of a failed record or offset commit. The transaction is aborted.
+    /// - The error of a failed record, `send` or offset commit. The transaction is aborted.
     /// - `INVALID_TRANSACTION_STATE`: the transaction timed out and was aborted.
     /// - `PRODUCER_FENCED`: another producer has taken over the transactional ID.
     /// - [`Error::OutcomeUnknown`]: no broker reported the outcome. The group's committed offsets

@@ -208,7 +208,10 @@ impl<O: 'static> Supervisor<O> {
             });
         }
         drop((revocations, releases));
-        self.consumer.close().await?;
+        // The checkpoints are complete. The consumer's own commits serve only to show the lag.
+        if let Err(error) = self.consumer.close().await {
+            tracing::warn!(%error, "the group's offsets may be behind the checkpoints");
+        }
         self.failure.map_or(Ok(()), Err)
     }
 

@@ -12,7 +12,7 @@ use crate::admin::groups::types::{
     OffsetOutcome, ResetOutcome, ResetTarget, ResetTo, TopicSelection,
 };
 use crate::connection::Connection;
-use crate::error::{Error, Result};
+use crate::error::{Result, check_result_count};
 use crate::group::OffsetCommit;
 use crate::ids::{TopicId, by_name};
 
@@ -327,15 +327,6 @@ impl Admin {
             Ok(response.results.into_iter().map(outcome).collect())
         })
     }
-}
-
-fn check_result_count(received: usize, requested: usize) -> Result<()> {
-    if received == requested {
-        return Ok(());
-    }
-    Err(Error::Protocol {
-        message: format!("received {received} results for {requested} items"),
-    })
 }
 
 fn selection(topic: &TopicSelection) -> v1::FetchOffsetsTopic {

@@ -10,7 +10,7 @@ use timberline_proto::v1;
 use crate::admin::Admin;
 use crate::admin::queues::call;
 use crate::connection::Connection;
-use crate::error::Result;
+use crate::error::{Result, check_result_count};
 
 /// Maximum number of records per request.
 const PAGE_RECORDS: usize = 1_000;
@@ -207,6 +207,7 @@ impl Admin {
                     force,
                 };
                 let page = call!(self, "AlterQueueRecords", alter_queue_records, request).await?;
+                check_result_count(page.results.len(), offsets.len())?;
                 let errors = page.results.iter().map(|result| result.error.as_ref());
                 results
                     .extend(errors.map(|error| error.map(ApiError::from_item).map_or(Ok(()), Err)));

@@ -32,6 +32,8 @@ pub(crate) struct Progress {
     pub(crate) processed: AtomicI64,
     /// Set by a seek, to allow the next commit to lower the offset.
     pub(crate) rewound: AtomicBool,
+    /// The offset of a group member's last seek.
+    pub(crate) sought: AtomicI64,
     /// Whether the member has given up or lost the partition. A later assignment has its own `Progress`.
     pub(crate) is_unassigned: AtomicBool,
 }
@@ -42,6 +44,7 @@ impl Default for Progress {
             high_watermark: AtomicI64::new(-1),
             processed: AtomicI64::new(-1),
             rewound: AtomicBool::new(false),
+            sought: AtomicI64::new(-1),
             is_unassigned: AtomicBool::new(false),
         }
     }

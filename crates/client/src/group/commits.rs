@@ -10,6 +10,7 @@ use std::time::Instant;
 use timberline_proto::error::{ApiError, Reason};
 
 use super::core::TopicIdPartition;
+use super::lost_commits::{LostCommits, ReadFlag};
 use crate::backoff::Backoff;
 use crate::error::Error;
 use crate::group::shared::Reply;
@@ -26,6 +27,8 @@ struct Item {
     entry: Entry,
     /// IDs of the calls waiting for this commit.
     calls: Vec<u64>,
+    /// Belongs to the newest commit.
+    read: ReadFlag,
 }
 
 struct Call {
@@ -44,6 +47,7 @@ pub(crate) struct Commits {
     committed: HashMap<TopicIdPartition, i64>,
     backoff: Backoff,
     not_before: Option<Instant>,
+    pub(crate) lost: LostCommits,
 }
 
 impl Commits {
@@ -56,6 +60,7 @@ impl Commits {
             committed: HashMap::new(),
             backoff,
             not_before: None,
+            lost: LostCommits::default(),
         }
     }
 
@@ -75,7 +80,7 @@ impl Commits {
     /// Queues commits that no caller waits for.
     pub(crate) fn add(&mut self, entries: impl IntoIterator<Item = (TopicIdPartition, Entry)>) {
         for (tp, entry) in entries {
-            self.queue(tp, entry, None);
+            self.queue(tp, entry, None, ReadFlag::default());
         }
     }
 
@@ -86,11 +91,17 @@ impl Commits {
         reply: Reply,
         deadline: Instant,
     ) {
-        entries.retain(|(tp, entry)| !self.is_redundant(tp, entry));
+        entries.retain(|(tp, entry)| {
+            let is_redundant = self.is_redundant(tp, entry);
+            if is_redundant {
+                self.lost.on_success(*tp);
+            }
+            !is_redundant
+        });
         if entries.is_empty() {
             return reply.send(Ok(()));
         }
-        let id = self.next_call;
+        let (id, read) = (self.next_call, reply.read.clone());
         self.next_call += 1;
         let call = Call {
             remaining: entries.len(),
@@ -100,7 +111,7 @@ impl Commits {
         };
         self.calls.insert(id, call);
         for (tp, entry) in entries {
-            self.queue(tp, entry, Some(id));
+            self.queue(tp, entry, Some(id), read.clone());
         }
     }
 
@@ -110,17 +121,18 @@ impl Commits {
         same && entry.metadata.is_empty() && self.has_no_pending(std::iter::once(tp))
     }
 
-    fn queue(&mut self, tp: TopicIdPartition, entry: Entry, call: Option<u64>) {
+    fn queue(&mut self, tp: TopicIdPartition, entry: Entry, call: Option<u64>, read: ReadFlag) {
         match self.queued.get_mut(&tp) {
             Some(item) => {
                 // Keep the rewind flag: the newer offset may still be below the committed one.
                 let rewind = entry.rewind || item.entry.rewind;
                 item.entry = Entry { rewind, ..entry };
                 item.calls.extend(call);
+                item.read = read;
             }
             None => {
                 let calls = call.into_iter().collect();
-                self.queued.insert(tp, Item { entry, calls });
+                self.queued.insert(tp, Item { entry, calls, read });
             }
         }
     }
@@ -172,7 +184,7 @@ impl Commits {
             match error {
                 None => {
                     self.committed.insert(tp, item.entry.offset);
-                    self.complete(item, None);
+                    self.complete(tp, item, None);
                 }
                 Some(error) => {
                     if error.reason == Some(Reason::CommitBehind) {
@@ -180,13 +192,13 @@ impl Commits {
                         let known = known.and_then(|offset| offset.parse().ok());
                         self.set_committed(tp, known);
                     }
-                    self.complete(item, Some(error.into()));
+                    self.complete(tp, item, Some(error.into()));
                 }
             }
         }
-        for (_, item) in items {
+        for (tp, item) in items {
             let message = "the commit response is incomplete".to_owned();
-            self.complete(item, Some(Error::Protocol { message }));
+            self.complete(tp, item, Some(Error::Protocol { message }));
         }
     }
 
@@ -194,8 +206,8 @@ impl Commits {
     pub(crate) fn on_failure(&mut self, now: Instant, error: &Error) {
         let items = self.in_flight.take().unwrap_or_default();
         if !error.is_retriable() {
-            for (_, item) in items {
-                self.complete(item, Some(error.clone()));
+            for (tp, item) in items {
+                self.complete(tp, item, Some(error.clone()));
             }
             return;
         }
@@ -214,22 +226,29 @@ impl Commits {
     }
 
     /// Fails the pending commits of partitions that the member no longer owns.
-    pub(crate) fn remove_partitions<'a>(
+    pub(crate) fn fail_pending<'a>(
         &mut self,
         partitions: impl IntoIterator<Item = &'a TopicIdPartition>,
         error: &Error,
     ) {
         for tp in partitions {
-            self.committed.remove(tp);
             let in_flight = self.in_flight.as_mut().and_then(|items| items.remove(tp));
             let queued = self.queued.remove(tp);
             for item in in_flight.into_iter().chain(queued) {
-                self.complete(item, Some(error.clone()));
+                self.complete(*tp, item, Some(error.clone()));
             }
         }
     }
 
-    fn complete(&mut self, item: Item, error: Option<Error>) {
+    fn complete(&mut self, tp: TopicIdPartition, item: Item, error: Option<Error>) {
+        // After `COMMIT_BEHIND`, the group's offset is higher than this one.
+        match error
+            .as_ref()
+            .filter(|error| error.reason() != Some(Reason::CommitBehind))
+        {
+            Some(error) => self.lost.on_failure(tp, error.clone(), item.read),
+            None => self.lost.on_success(tp),
+        }
         for id in item.calls {
             let Some(call) = self.calls.get_mut(&id) else {
                 continue;
@@ -374,7 +393,7 @@ mod tests {
         assert_eq!(test.request().len(), 1);
         let mut second = test.call(&[(0, 6), (1, 2)]);
         let error: Error = ApiError::new(Reason::MemberFenced, "out").into();
-        test.commits.remove_partitions(&[tp(0)], &error);
+        test.commits.fail_pending(&[tp(0)], &error);
         assert_eq!(first.try_recv().unwrap(), Err(error.clone()));
         assert!(test.commits.has_no_pending([tp(0)].iter()));
         // A late response is ignored.

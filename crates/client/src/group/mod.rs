@@ -1,7 +1,7 @@
 //! The group consumer. Each partition is read by one member at a time.
 //!
-//! - `core` is the membership state machine, tested by `simulation`, and `commits` tracks pending
-//!   commits. Neither performs I/O.
+//! - `core` is the membership state machine, tested by `simulation`, and `commits` and `lost_commits`
+//!   track pending and failed commits. They perform no I/O.
 //! - `driver` executes the state machine's actions using `stream`, `starts` and `listener`.
 //! - This module is the public API. Records come from the same reader as in
 //!   [`Consumer`](crate::Consumer); the driver changes its assignment through `shared`.
@@ -11,6 +11,7 @@ mod committer;
 pub(crate) mod core;
 mod driver;
 pub(crate) mod listener;
+mod lost_commits;
 pub(crate) mod options;
 pub(crate) mod rebalance;
 pub(crate) mod shared;
@@ -88,7 +89,8 @@ pub struct MemberState {
 /// **Rebalancing.** Partitions that do not move are consumed without interruption. A revoked
 /// partition is released once the application polls again, the [`RebalanceListener`] returns and
 /// offsets are committed, or after three quarters of the rebalance timeout. An application that
-/// passes records to other tasks should wait for them in the listener.
+/// passes records to other tasks must disable auto-commit, commit only finished records, and wait
+/// for its tasks in the listener.
 ///
 /// **Failures.** Coordinator and leader changes only add latency. A member disconnected for longer
 /// than its session timeout loses its partitions ([`RebalanceListener::lost`]) and rejoins
@@ -133,7 +135,7 @@ impl GroupConsumer {
     ) -> GroupConsumer {
         let (group, commits) = (options.group.clone(), options.auto_commit.is_some());
         let mut fetch = options.fetch.clone();
-        fetch.offset_reset = options.offset_reset;
+        fetch.offset_reset = options.out_of_range.unwrap_or(options.offset_reset);
         let mailbox = Arc::new(Mailbox::default());
         let (commands, pending): (Commands, _) = driver::commands();
         let committer = Committer::new(commands);
@@ -430,13 +432,22 @@ impl GroupConsumer {
     }
 
     /// Moves to a new position, discards prefetched records and resumes the partition if paused.
-    /// The position is committed as usual, even if it is below the committed offset.
+    /// The position is committed as usual, even if it is below the committed offset. After a seek
+    /// beyond the partition's end, `recv` returns [`Error::OffsetOutOfRange`] instead of starting
+    /// again at the first record.
     ///
     /// Cancel-safe: a cancelled call changes nothing.
     ///
     /// # Errors
     /// [`Error::NotAssigned`], or a request fails.
     pub async fn seek(&mut self, topic: &str, partition: i32, to: Position) -> Result<()> {
+        if let (Position::Offset(offset), Some(slot)) = (to, self.slot(topic, partition)) {
+            slot.progress.sought.store(offset, Ordering::Release);
+        }
+        self.move_to(topic, partition, to).await
+    }
+
+    async fn move_to(&mut self, topic: &str, partition: i32, to: Position) -> Result<()> {
         let slot = self.slot(topic, partition);
         let slot = slot.ok_or_else(|| not_assigned(topic, partition))?;
         let (topic, topic_id) = (slot.topic.clone(), slot.topic_id);
@@ -511,7 +522,7 @@ impl GroupConsumer {
                 .find(is_match)
                 .and_then(|entry| entry.offset);
             let to = committed.map_or(Position::Earliest, Position::Offset);
-            self.seek(&topic, partition, to).await?;
+            self.move_to(&topic, partition, to).await?;
         }
         Ok(())
     }
@@ -589,14 +600,26 @@ impl GroupConsumer {
     /// Cancel-safe: the member still leaves if the future is dropped.
     ///
     /// # Errors
-    /// Currently none. If the coordinator is unreachable, the session timeout removes the member.
+    /// The consumer is closed in every case. If the coordinator is unreachable, the session timeout
+    /// removes the member, which by itself is not an error.
+    ///
+    /// - [`Error::ListenerUnfinished`]: the listener has not finished within the leave timeout, or
+    ///   has panicked in `revoked` or `lost`.
+    /// - Any error of [`commit`](Self::commit): a partition's last commit, whether automatic or
+    ///   not, has failed, so the group receives those records again. An error that the application
+    ///   has already received is not returned again.
     pub async fn close(mut self) -> Result<()> {
         if let Some(mut reader) = self.reader.take() {
             reader.mark_processed();
         }
         let (reply, left) = oneshot::channel();
         let _ = self.committer.commands().send(Command::Close { reply });
-        // If the driver has exited, there is no membership to end.
-        left.await.unwrap_or(Ok(()))
+        // The driver ends early only with its runtime.
+        let left = left.await.unwrap_or(Err(Error::Closed));
+        match (left, self.ended.as_ref().filter(|ended| ended.reported)) {
+            (Err(error), Some(ended)) if error == ended.error => Ok(()),
+            (left, _) if self.auto_commit => left,
+            (left, _) => left.and(self.committer.check_refused()),
+        }
     }
 }

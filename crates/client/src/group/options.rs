@@ -67,9 +67,13 @@ pub struct GroupOptions {
     /// Where to start a partition without a committed offset. Partitions and topics added after the
     /// member joined are always read from the start. Default: earliest.
     pub offset_reset: OffsetReset,
+    /// Where to continue if the position is not in the log, for example because retention has deleted
+    /// unread records. Default: `None`, which applies `offset_reset`.
+    pub out_of_range: Option<OffsetReset>,
     /// Fetch options. Their `offset_reset` is ignored.
     pub fetch: ConsumerOptions,
-    /// How long [`close`](crate::GroupConsumer::close) may take. Default 5 s.
+    /// How long [`close`](crate::GroupConsumer::close) may take, including the time for the
+    /// listener. Default 5 s.
     pub leave_timeout: Duration,
 }
 
@@ -87,6 +91,7 @@ impl GroupOptions {
             max_poll_interval: Duration::ZERO,
             auto_commit: Some(Duration::from_secs(1)),
             offset_reset: OffsetReset::Earliest,
+            out_of_range: None,
             fetch: ConsumerOptions::default(),
             leave_timeout: Duration::from_secs(5),
         }
@@ -101,6 +106,7 @@ impl GroupOptions {
         max_poll_interval: Duration,
         auto_commit: Option<Duration>,
         offset_reset: OffsetReset,
+        out_of_range: Option<OffsetReset>,
         fetch: ConsumerOptions,
         leave_timeout: Duration,
     }

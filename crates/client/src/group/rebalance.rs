@@ -26,7 +26,9 @@ pub type ListenerFuture<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 /// runs.
 ///
 /// Callbacks run sequentially on a background task, never inside `recv`, so use shared state to
-/// coordinate with the application. A callback that times out is cancelled.
+/// coordinate with the application. A callback that times out is cancelled. One that panics does not
+/// prevent later callbacks, and causes [`Error::ListenerUnfinished`](crate::Error::ListenerUnfinished):
+/// from `recv` for `assigned`, and otherwise from `close`.
 pub trait RebalanceListener: Send + Sync + 'static {
     /// Called before any record of newly assigned partitions is returned. Set
     /// [`start`](AssignedPartition::start) to override a position, for example with an externally

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::core::TopicIdPartition;
+use super::lost_commits::ReadFlag;
 use super::types::{OffsetCommit, TopicPartition};
 use crate::consumer::reader::PartitionStart;
 use crate::error::{Error, Result};
@@ -136,6 +137,7 @@ impl Drop for Waiting<'_> {
 pub(crate) struct Reply {
     sender: Option<oneshot::Sender<Result<()>>>,
     pending: Arc<AtomicUsize>,
+    pub(crate) read: ReadFlag,
 }
 
 impl Reply {
@@ -143,7 +145,15 @@ impl Reply {
     pub(crate) fn new(pending: Arc<AtomicUsize>) -> (Reply, oneshot::Receiver<Result<()>>) {
         let (sender, result) = oneshot::channel();
         let sender = Some(sender);
-        (Reply { sender, pending }, result)
+        let read = ReadFlag::default();
+        (
+            Reply {
+                sender,
+                pending,
+                read,
+            },
+            result,
+        )
     }
 
     pub(crate) fn send(mut self, result: Result<()>) {

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::core::{Committed, TopicIdPartition};
-use super::listener::{LISTENER_TIMEOUT, ListenerHandle};
+use super::listener::ListenerHandle;
 use super::types::{AssignedPartition, TopicPartition};
 use crate::backoff::Backoff;
 use crate::client::{Client, OffsetLookup};
@@ -99,18 +99,12 @@ impl Resolver {
         });
         let mut requested: Vec<AssignedPartition> = requested.collect();
         if let Some(listening) = &self.listener {
-            let (reply, received) = oneshot::channel();
-            listening.assigned(requested.clone(), reply);
-            match received.await {
+            match listening.assigned(requested.clone()).await {
                 Ok(received) => requested = received,
                 // Ignoring the listener's start position could cause duplicates, so let the
                 // application decide.
-                Err(_) => {
-                    let late = Error::Timeout {
-                        what: "the listener's `assigned`".to_owned(),
-                        after: LISTENER_TIMEOUT,
-                    };
-                    let _ = sender.send(unresolved(parts, &late)).await;
+                Err(error) => {
+                    let _ = sender.send(unresolved(parts, &error)).await;
                     return;
                 }
             }

@@ -3,12 +3,13 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// Where a record was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +40,12 @@ pub(crate) struct Completion {
     partition: i32,
     outcome: OnceLock<Outcome>,
     waiting: Mutex<Waiting>,
+    /// The number of records that have failed so far.
+    failed: AtomicU32,
+    /// The number of failed records whose [`Delivery`] has returned the error.
+    read: AtomicU32,
+    /// Whether `flush` or `close` has returned an error that covers this batch.
+    is_reported: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -111,13 +118,10 @@ impl Outcome {
     }
 
     /// The first failure of any record.
-    fn failure(&self) -> Result<()> {
+    fn failure(&self) -> Option<&Error> {
         match self {
-            Outcome::Whole(outcome) => outcome.clone().map(drop),
-            Outcome::Parts(parts) => {
-                let outcomes = parts.iter().map(|(_, outcome)| outcome.clone().map(drop));
-                outcomes.collect()
-            }
+            Outcome::Whole(outcome) => outcome.as_ref().err(),
+            Outcome::Parts(parts) => parts.iter().find_map(|(_, outcome)| outcome.as_ref().err()),
         }
     }
 }
@@ -128,6 +132,9 @@ impl Completion {
             partition,
             outcome: OnceLock::new(),
             waiting: Mutex::default(),
+            failed: AtomicU32::new(0),
+            read: AtomicU32::new(0),
+            is_reported: AtomicBool::new(false),
         })
     }
 
@@ -138,6 +145,9 @@ impl Completion {
             let mut waiting = self.waiting.lock();
             if self.outcome.get().is_some() || waiting.has(part) {
                 return;
+            }
+            if outcome.is_err() {
+                self.failed.fetch_add(part.records, Ordering::SeqCst);
             }
             let outcome = if part.records == part.total {
                 Outcome::Whole(outcome)
@@ -181,15 +191,36 @@ impl Completion {
 }
 
 impl Completion {
-    /// Waits for the outcome and returns the first failure, if any.
-    pub(crate) async fn wait(&self) -> Result<()> {
+    /// Waits for the outcome.
+    pub(crate) async fn wait(&self) {
         let mut slot = None;
-        std::future::poll_fn(|cx| self.poll(cx, &mut slot).map(Outcome::failure)).await
+        std::future::poll_fn(|cx| self.poll(cx, &mut slot).map(drop)).await;
+    }
+
+    /// The first failure of any record, once all records have an outcome.
+    pub(crate) fn failure(&self) -> Option<&Error> {
+        self.outcome.get()?.failure()
+    }
+
+    pub(crate) fn has_failed_part(&self) -> bool {
+        self.failed.load(Ordering::SeqCst) > 0
+    }
+
+    /// Whether the application knows of every failed record, and no further one can fail.
+    pub(crate) fn is_known(&self) -> bool {
+        self.outcome.get().is_some()
+            && (self.is_reported.load(Ordering::SeqCst)
+                || self.read.load(Ordering::SeqCst) >= self.failed.load(Ordering::SeqCst))
+    }
+
+    pub(crate) fn set_reported(&self) {
+        self.is_reported.store(true, Ordering::SeqCst);
     }
 }
 
 /// A future that resolves when the record is acknowledged or fails. Dropping it does not cancel the
-/// send.
+/// send. A failure that is not read here is returned by [`flush`](crate::Producer::flush) or
+/// [`close`](crate::Producer::close).
 #[derive(Debug)]
 #[must_use = "await the delivery or call flush() to detect failures"]
 pub struct Delivery {
@@ -197,6 +228,8 @@ pub struct Delivery {
     index: u32,
     timestamp_ms: i64,
     slot: Option<usize>,
+    /// Whether the record's failure has been returned.
+    is_read: AtomicBool,
 }
 
 impl Delivery {
@@ -206,6 +239,7 @@ impl Delivery {
             index,
             timestamp_ms,
             slot: None,
+            is_read: AtomicBool::new(false),
         }
     }
 
@@ -221,7 +255,11 @@ impl Delivery {
     }
 
     fn metadata(&self, outcome: &Outcome) -> Result<RecordMetadata> {
-        let (ack, position) = outcome.for_record(self.index)?;
+        let (ack, position) = outcome.for_record(self.index).inspect_err(|_| {
+            if !self.is_read.swap(true, Ordering::Relaxed) {
+                self.completion.read.fetch_add(1, Ordering::SeqCst);
+            }
+        })?;
         Ok(RecordMetadata {
             partition: self.completion.partition,
             offset: ack.base_offset + i64::from(position),

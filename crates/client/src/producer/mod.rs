@@ -2,7 +2,7 @@
 //!
 //! [`Producer::send`] encodes a record directly into its partition's open batch (`accumulator`).
 //! The `driver` task closes batches, sends them on one `stream` per broker and reports outcomes
-//! (`delivery`). The I/O-free state machine in `core` decides when to send, retry and fail, and
+//! (`delivery`, `failures`). The I/O-free state machine in `core` decides when to send, retry and fail, and
 //! documents those rules.
 //!
 //! A record that times out before its batch gets a sequence number was not written. After that, its
@@ -14,6 +14,7 @@ pub(crate) mod core;
 mod delayed;
 mod delivery;
 mod driver;
+mod failures;
 mod observer;
 mod partitioner;
 mod record;
@@ -162,12 +163,13 @@ impl Producer {
     /// Sends buffered records without lingering, and waits until all records sent before this call
     /// are acknowledged or have failed.
     ///
-    /// Cancel-safe: sending continues.
+    /// Cancel-safe: sending continues, and the next call reports any failure.
     ///
     /// # Errors
-    /// The first failure among the pending records. Each [`Delivery`] reports its own result.
+    /// The first failure among the records sent before this call, by any clone. A failure is omitted
+    /// if the record's [`Delivery`] or an earlier `flush` had already reported it.
     pub async fn flush(&self) -> Result<()> {
-        self.handle.shared.flush().await
+        self.handle.shared.flush().await?.report()
     }
 
     /// Stops accepting records on all clones, delivers buffered records within the delivery
@@ -179,10 +181,12 @@ impl Producer {
     /// See [`flush`](Self::flush).
     pub async fn close(self) -> Result<()> {
         let shared = self.handle.shared.clone();
-        let flushed = shared.flush().await;
+        let mut flushed = shared.flush().await?;
         shared.begin_close();
         shared.closed().await;
-        flushed
+        // Other clones may have sent records during the flush.
+        flushed.earlier = shared.failures.unknown();
+        flushed.report()
     }
 
     /// Returns the size of the accepted records that have not yet been acknowledged or failed,

@@ -19,6 +19,7 @@ use crate::options::ProducerOptions;
 use crate::producer::accumulator::{Appended, Encodable, MAX_BATCH_BYTES, Partition, Topic};
 use crate::producer::core::{Epoch, SlotId};
 use crate::producer::delivery::{Completion, Delivery};
+use crate::producer::failures::{Failures, Flushed};
 use crate::producer::record::ProducerRecord;
 
 /// Per-record overhead for lengths, deltas and bookkeeping.
@@ -46,6 +47,8 @@ pub(crate) struct Shared {
     commands: mpsc::Sender<Command>,
     /// The `batch_bytes` option, or a broker's limit if that is lower.
     batch_bytes: AtomicUsize,
+    /// Failures outside transactions.
+    pub(crate) failures: Failures,
     /// The first failure in the current transaction.
     failure: Mutex<Option<Error>>,
 }
@@ -68,6 +71,7 @@ impl Shared {
             finish: Notify::new(),
             commands,
             batch_bytes: AtomicUsize::new(options.batch_bytes),
+            failures: Failures::default(),
             failure: Mutex::default(),
             options,
         }
@@ -321,12 +325,18 @@ impl Shared {
         self.batch_bytes.fetch_min(bytes, Ordering::Relaxed);
     }
 
+    /// Remembers a batch's failure for `flush`, or for the transaction's commit.
+    pub(crate) fn record_failure(&self, batch: &Arc<Completion>, error: &Error) {
+        match self.options.transactional_id {
+            Some(_) => self.fail_transaction(error),
+            None => self.failures.add(batch),
+        }
+    }
+
     // Transactions.
 
-    pub(crate) fn record_failure(&self, error: &Error) {
-        if self.options.transactional_id.is_some() {
-            self.failure.lock().get_or_insert_with(|| error.clone());
-        }
+    pub(crate) fn fail_transaction(&self, error: &Error) {
+        self.failure.lock().get_or_insert_with(|| error.clone());
     }
 
     /// Returns the error of a failed record, if any, which prevents the transaction from
@@ -348,21 +358,24 @@ impl Shared {
 
     // Flushing and closing.
 
-    pub(crate) async fn flush(&self) -> Result<()> {
+    /// Waits for the outcomes of all records sent so far.
+    ///
+    /// # Errors
+    /// [`Error::Closed`] if the driver has ended with its runtime, and may have left records unsent.
+    pub(crate) async fn flush(&self) -> Result<Flushed> {
         let (reply, waiting) = oneshot::channel();
-        if self.commands.send(Command::Flush(reply)).await.is_err() {
-            return Ok(());
+        // If the driver has exited, this drops `reply`.
+        let _ = self.commands.send(Command::Flush(reply)).await;
+        let pending = match waiting.await {
+            Ok(pending) => pending,
+            Err(_) if self.finished.load(Ordering::SeqCst) => Vec::new(),
+            Err(_) => return Err(Error::Closed),
+        };
+        let earlier = self.failures.unknown();
+        for completion in &pending {
+            completion.wait().await;
         }
-        // If the driver has exited, there are no deliveries to wait for.
-        let completions: Vec<Arc<Completion>> = waiting.await.unwrap_or_default();
-        let mut outcome = Ok(());
-        for completion in completions {
-            let result = completion.wait().await;
-            if outcome.is_ok() {
-                outcome = result;
-            }
-        }
-        outcome
+        Ok(Flushed { earlier, pending })
     }
 
     /// Stops accepting records. Buffered records are still delivered.

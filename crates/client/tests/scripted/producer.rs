@@ -657,3 +657,51 @@ async fn a_record_can_override_the_delivery_timeout() {
         assert_eq!(times.count(), 1, "{value}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flush_reports_an_earlier_failure_unless_it_was_read() {
+    let broker = Broker::start(1).await;
+    broker.faults(|faults| faults.max_message_bytes = Some(1000));
+    let producer = client(&broker).await.producer(options()).await.unwrap();
+    let oversized = || ProducerRecord::value("t", vec![0; 2000]);
+    let failed = async |producer: &Producer| {
+        let delivery = producer.send(oversized()).await.unwrap();
+        // A later record of the partition has its outcome later.
+        with_timeout(send(producer, 0, 0..1).await.remove(0))
+            .await
+            .unwrap();
+        Some(delivery)
+    };
+    drop(failed(&producer).await);
+    let flushed = with_timeout(producer.flush()).await;
+    assert_eq!(flushed.unwrap_err().reason(), Some(Reason::RecordTooLarge));
+    assert_eq!(with_timeout(producer.flush()).await, Ok(()));
+
+    assert!(
+        with_timeout(failed(&producer).await.unwrap())
+            .await
+            .is_err()
+    );
+    assert_eq!(with_timeout(producer.flush()).await, Ok(()));
+
+    let _unread = failed(&producer.clone()).await;
+    assert!(with_timeout(producer.close()).await.is_err());
+}
+
+#[test]
+fn flush_fails_if_the_producers_runtime_has_ended() {
+    let runtime = || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap()
+    };
+    let producer = runtime().block_on(async {
+        let broker = Broker::start(1).await;
+        let producer = client(&broker).await.producer(options()).await.unwrap();
+        drop(send(&producer, 0, 0..1).await);
+        producer
+    });
+    assert_eq!(runtime().block_on(producer.flush()), Err(Error::Closed));
+    assert_eq!(runtime().block_on(producer.close()), Err(Error::Closed));
+}

@@ -134,10 +134,15 @@ impl Driver {
             return;
         };
         let wanted = &assignment.requested;
+        // A replay of the whole partition is not what such a seek asks for.
+        let is_sought_beyond_end = metadata_number(error, "high_watermark").is_some_and(|end| {
+            let sought = wanted.progress.sought.load(Ordering::Acquire);
+            sought == assignment.next_offset && sought > end
+        });
         let to = match self.options.offset_reset {
-            OffsetReset::Earliest => Position::Earliest,
+            OffsetReset::Earliest if !is_sought_beyond_end => Position::Earliest,
             OffsetReset::Latest => Position::Latest,
-            OffsetReset::Error => {
+            OffsetReset::Earliest | OffsetReset::Error => {
                 let error = Error::OffsetOutOfRange {
                     topic: wanted.topic.to_string(),
                     partition: wanted.partition,

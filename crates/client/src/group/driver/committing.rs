@@ -8,6 +8,7 @@ use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
 use super::{Driver, TaskResult};
+use crate::consumer::not_assigned;
 use crate::error::{Error, Result};
 use crate::group::commits::Entry;
 use crate::group::core::TopicIdPartition;
@@ -49,10 +50,12 @@ impl Driver {
             let partition = item.partition;
             let tp = topic.map(|topic| TopicIdPartition { topic, partition });
             let Some(tp) = tp.filter(|tp| self.core.holds(tp)) else {
-                return reply.send(Err(Error::NotAssigned {
-                    topic: item.topic.to_string(),
-                    partition,
-                }));
+                let error = not_assigned(&item.topic, partition);
+                self.commits
+                    .lost
+                    .on_refusal(tp, error.clone(), reply.read.clone());
+                self.note_move();
+                return reply.send(Err(error));
             };
             let rewound = self.reading.get(&tp).is_some_and(|reading| {
                 let rewound = &reading.progress.rewound;

@@ -46,7 +46,7 @@ const QUEUE_CAPACITY: usize = 256;
 enum TaskResult {
     Located(Result<(Arc<str>, i64, Arc<PartitionCounts>)>),
     StartsResolved(u64, Vec<ResolvedStart>),
-    ListenerDone(u64),
+    ListenerDone(u64, Result<()>),
     Committed(Vec<TopicIdPartition>, Result<v1::CommitResponse>),
 }
 
@@ -70,6 +70,14 @@ struct Release {
     parts: Vec<TopicIdPartition>,
     until: Instant,
     step: ReleaseStep,
+}
+
+/// A call of `close` in progress.
+struct Closing {
+    reply: oneshot::Sender<Result<()>>,
+    until: Instant,
+    /// Why the listener has not finished a revocation.
+    unfinished: Option<Error>,
 }
 
 struct Stream {
@@ -100,7 +108,9 @@ pub(crate) struct Driver {
     next_auto_commit: Option<Instant>,
     polls_seen: u64,
     polled_at: Instant,
-    closing: Option<oneshot::Sender<Result<()>>>,
+    /// The number of polls when a partition last moved away.
+    polls_at_move: u64,
+    closing: Option<Closing>,
     has_left: bool,
     commands: mpsc::UnboundedReceiver<Command>,
     stream_events: mpsc::Receiver<(u64, StreamEvent)>,
@@ -151,6 +161,7 @@ impl Driver {
             next_ticket: 0,
             polls_seen: 0,
             polled_at: now,
+            polls_at_move: 0,
             closing: None,
             has_left: false,
             commands,
@@ -178,8 +189,13 @@ impl Driver {
             }
         }
         self.disconnect();
-        if let Some(reply) = self.closing.take() {
-            let _ = reply.send(Ok(()));
+        if let Some(closing) = self.closing.take() {
+            let finished = match &self.listener {
+                Some(listener) => listener.finish(closing.until).await,
+                None => Ok(()),
+            };
+            let failure = closing.unfinished.or(self.commits.lost.first().cloned());
+            let _ = closing.reply.send(failure.map_or(finished, Err));
         }
     }
 
@@ -355,6 +371,9 @@ impl Driver {
     }
 
     fn send_message(&mut self, up: MemberMessage) {
+        if matches!(up, MemberMessage::Heartbeat { .. }) {
+            self.forget_moved_partitions();
+        }
         let kind = match up {
             MemberMessage::Heartbeat { applied } => RequestKind::Heartbeat(v1::JoinHeartbeat {
                 applied_epoch: applied,
@@ -370,6 +389,18 @@ impl Driver {
         // The heartbeat timeout detects a blocked stream.
         if taken.is_some_and(|stream| stream.requests.try_send(request).is_err()) {
             tracing::debug!("the stream to the group coordinator is full or closed");
+        }
+    }
+
+    fn note_move(&mut self) {
+        self.polls_at_move = self.mailbox.polls.count();
+    }
+
+    /// Called while the member is in its group; see `lost_commits`.
+    fn forget_moved_partitions(&mut self) {
+        let polls = &self.mailbox.polls;
+        if self.closing.is_none() && (polls.is_waiting() || polls.count() != self.polls_at_move) {
+            self.commits.lost.forget_moved();
         }
     }
 
@@ -458,7 +489,12 @@ impl Driver {
         if self.closing.is_some() {
             return;
         }
-        self.closing = Some(reply);
+        let until = Instant::now() + self.options.leave_timeout;
+        self.closing = Some(Closing {
+            reply,
+            until,
+            unfinished: None,
+        });
         let stopping: Vec<u64> = self
             .releases
             .iter()
@@ -468,7 +504,6 @@ impl Driver {
         for ticket in stopping {
             self.call_revoked_listener(ticket);
         }
-        let until = Instant::now() + self.options.leave_timeout;
         let will_return = self.options.instance_id.is_some();
         self.core.leave(until, will_return);
     }
@@ -484,7 +519,16 @@ impl Driver {
                 self.core.located(Instant::now(), Err(error));
             }
             TaskResult::StartsResolved(number, found) => self.begin(number, found),
-            TaskResult::ListenerDone(ticket) => {
+            TaskResult::ListenerDone(ticket, result) => {
+                // Commits that the listener has not awaited must precede the release.
+                for _ in 0..self.commands.len() {
+                    if let Ok(command) = self.commands.try_recv() {
+                        self.on_command(command);
+                    }
+                }
+                if let (Some(closing), Err(error)) = (&mut self.closing, result) {
+                    closing.unfinished.get_or_insert(error);
+                }
                 let listening = |release: &Release| {
                     release.ticket == ticket
                         && matches!(release.step, ReleaseStep::AwaitingListener)

@@ -7,8 +7,8 @@ use std::time::Instant;
 use tokio::sync::mpsc;
 
 use super::{Driver, HeldPartition, Release, ReleaseStep, TaskResult};
-use crate::consumer::Position;
 use crate::consumer::reader::PartitionStart;
+use crate::consumer::{Position, not_assigned};
 use crate::error::Error;
 use crate::group::commits::Entry;
 use crate::group::core::{Committed, TopicIdPartition};
@@ -198,12 +198,12 @@ impl Driver {
             deadline,
             committer: self.committer.clone(),
         };
-        let receiver = listening.revoked(revocation);
+        let callback = listening.revoked(revocation);
         let reply = self.task_result_sender.clone();
         self.tasks.spawn(async move {
-            // Continue even if the listener was dropped or timed out.
-            let _ = tokio::time::timeout_at(deadline.into(), receiver).await;
-            let _ = reply.send(TaskResult::ListenerDone(ticket)).await;
+            let _ = reply
+                .send(TaskResult::ListenerDone(ticket, callback.await))
+                .await;
         });
     }
 
@@ -243,20 +243,49 @@ impl Driver {
         };
         let release = self.releases.swap_remove(at);
         for tp in &release.parts {
-            self.unassign(tp);
-            self.commits.set_committed(*tp, None);
+            self.unassign(tp, None);
         }
         self.core.released(Instant::now(), &release.parts);
         true
     }
 
-    fn unassign(&mut self, tp: &TopicIdPartition) {
+    /// `cause` is `None` for an orderly release.
+    fn unassign(&mut self, tp: &TopicIdPartition, cause: Option<&Error>) {
         if let Some(held) = self.reading.remove(tp) {
             held.progress.is_unassigned.store(true, Ordering::Release);
+            if self.options.auto_commit.is_some() {
+                let released = || not_assigned(&held.topic, tp.partition);
+                let last = (
+                    self.commits.committed(tp),
+                    cause.cloned().unwrap_or_else(released),
+                );
+                self.commits.lost.watch(*tp, held.progress, last);
+            }
         }
+        self.commits.lost.on_moved(*tp);
+        self.commits.set_committed(*tp, None);
+        self.note_move();
     }
 
     pub(super) fn lose(&mut self, parts: &[TopicIdPartition], why: &Error) {
+        let timed_out = Error::Timeout {
+            what: "the last commit".to_owned(),
+            after: self.options.leave_timeout,
+        };
+        // The state machine gives this cause when the time for closing is over.
+        let why = if *why == Error::Closed {
+            &timed_out
+        } else {
+            why
+        };
+        let awaits_listener =
+            |release: &Release| matches!(release.step, ReleaseStep::AwaitingListener);
+        if let (Some(closing), Some(listener)) = (&mut self.closing, &self.listener)
+            && closing.until <= Instant::now()
+            && self.releases.iter().any(awaits_listener)
+        {
+            closing.unfinished.get_or_insert_with(|| listener.overdue());
+        }
         tracing::warn!(%why, partitions = parts.len(), "partitions are lost");
         let named = self.topic_partitions(parts);
         self.stop(parts, None);
@@ -264,9 +293,9 @@ impl Driver {
             self.mailbox
                 .put(|mail| mail.tickets.retain(|known| *known != release.ticket));
         }
-        self.commits.remove_partitions(parts, why);
+        self.commits.fail_pending(parts, why);
         for tp in parts {
-            self.unassign(tp);
+            self.unassign(tp, Some(why));
         }
         if let Some(listening) = &self.listener {
             listening.lost(named);

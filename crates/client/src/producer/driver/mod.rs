@@ -315,7 +315,7 @@ impl Driver {
                 Action::Complete { batch, outcome } => {
                     if let Err(error) = &outcome {
                         tracing::debug!(%error, records = batch.records(), "batch failed");
-                        self.shared.record_failure(error);
+                        self.shared.record_failure(batch.completion(), error);
                     }
                     self.observe(&batch, &outcome);
                     self.shared.release(batch.reserved());

@@ -57,7 +57,7 @@ impl RebalanceListener for RecordingListener {
             self.write("revoked", revocation.partitions.iter().cloned());
             self.proceed.notified().await;
             // Commit work that background tasks have finished.
-            let commit = OffsetCommit::new("t", 0, 7);
+            let commit = OffsetCommit::new("t", revocation.partitions[0].partition, 7);
             revocation.committer.commit([commit]).await.unwrap();
             self.write("done", std::iter::empty());
         })

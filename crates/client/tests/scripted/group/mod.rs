@@ -1,5 +1,6 @@
 //! Group consumer guarantees under coordinator faults.
 
+mod close;
 mod listener;
 pub(crate) mod service;
 

@@ -205,10 +205,15 @@ async fn a_producer_that_was_replaced_or_took_too_long_commits_nothing() {
     first.commit().await.unwrap();
     // An empty transaction.
     new.transaction().await.unwrap().commit().await.unwrap();
-    // A rejected record is not part of the transaction.
-    let empty = new.transaction().await.unwrap();
-    empty.send(record("none", 0, "refused")).await.unwrap_err();
-    empty.commit().await.unwrap();
+    // A rejected record prevents the commit, with or without other records.
+    for others in [&[][..], &["partial"]] {
+        let failed = new.transaction().await.unwrap();
+        for value in others {
+            failed.send(record("t", 0, value)).await.unwrap();
+        }
+        let refused = failed.send(record("none", 0, "refused")).await.unwrap_err();
+        assert_eq!(failed.commit().await, Err(refused));
+    }
 
     let options = options(Duration::from_millis(300));
     let late = client.transactional_producer("late", options).await;

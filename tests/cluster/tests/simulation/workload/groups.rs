@@ -79,7 +79,7 @@ pub(super) async fn run(context: &Context) {
 
 async fn consume(context: &Context, progress: &[Progress]) {
     loop {
-        let mut member = join(context, GROUP).await;
+        let (mut member, mut last) = (join(context, GROUP).await, None);
         for _ in 0..rand::random_range(10..200) {
             let Some(record) = receive(member.recv()).await else {
                 continue;
@@ -99,6 +99,7 @@ async fn consume(context: &Context, progress: &[Progress]) {
                 consumed.get()
             );
             consumed.set(consumed.get().max(next));
+            last = Some(OffsetCommit::after(&record));
             if next == history.end() || rand::random_ratio(1, 8) {
                 match member.commit_offsets([OffsetCommit::after(&record)]).await {
                     Ok(()) => committed.set(committed.get().max(next)),
@@ -108,7 +109,12 @@ async fn consume(context: &Context, progress: &[Progress]) {
             }
         }
         if rand::random() {
-            let _ = member.close().await;
+            // Only `close` reports the result of this commit.
+            drop(member.commit_offsets_async(last.clone()));
+            if let (Ok(()), Some(last)) = (member.close().await, last) {
+                let committed = &progress[last.partition as usize].committed;
+                committed.set(committed.get().max(last.offset));
+            }
         }
     }
 }

@@ -1,0 +1,147 @@
+//! Failed batches of which the application does not know yet.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::error::Result;
+use crate::producer::delivery::Completion;
+
+/// The length at which the list is first pruned.
+const PRUNE_AT_MIN: usize = 16;
+
+/// The list is bounded by the number of deliveries that the application holds.
+#[derive(Default)]
+pub(crate) struct Failures(Mutex<List>);
+
+#[derive(Default)]
+struct List {
+    /// Oldest first.
+    batches: Vec<Arc<Completion>>,
+    prune_at: usize,
+}
+
+impl List {
+    fn prune(&mut self) {
+        let mut has_unreadable = false;
+        self.batches.retain(|batch| {
+            // Once no delivery or flush refers to a batch, only a later flush can report it. That
+            // flush returns one error, so the oldest such batch stands for all.
+            let is_unreadable = Arc::strong_count(batch) == 1;
+            let mut is_covered = || is_unreadable && std::mem::replace(&mut has_unreadable, true);
+            !(batch.is_known() || is_covered())
+        });
+        self.prune_at = self.batches.len() * 2;
+    }
+}
+
+impl Failures {
+    /// Call this before the batch's outcome is published.
+    pub(crate) fn add(&self, batch: &Arc<Completion>) {
+        let mut list = self.0.lock();
+        if list.batches.len() >= list.prune_at.max(PRUNE_AT_MIN) {
+            list.prune();
+        }
+        // A split batch is listed when its first part fails.
+        if !batch.has_failed_part() {
+            list.batches.push(Arc::clone(batch));
+        }
+    }
+
+    /// The batches that have failed so far, unless the application knows.
+    pub(crate) fn unknown(&self) -> Vec<Arc<Completion>> {
+        let mut list = self.0.lock();
+        list.prune();
+        list.batches.clone()
+    }
+}
+
+/// The batches that a flush covers.
+pub(crate) struct Flushed {
+    /// Batches that had failed when the flush began.
+    pub(crate) earlier: Vec<Arc<Completion>>,
+    /// Batches for which the flush has waited. Their failures are reported even if another task has
+    /// read them meanwhile.
+    pub(crate) pending: Vec<Arc<Completion>>,
+}
+
+impl Flushed {
+    /// Returns the first failure, after which all count as known. The caller must not wait before it
+    /// returns the result, or a cancellation would lose it.
+    pub(crate) fn report(self) -> Result<()> {
+        let earlier = self.earlier.iter().filter(|batch| !batch.is_known());
+        let mut first = None;
+        for batch in earlier.chain(&self.pending) {
+            if let Some(error) = batch.failure() {
+                first.get_or_insert(error);
+                batch.set_reported();
+            }
+        }
+        first.cloned().map_or(Ok(()), Err)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::Error;
+    use crate::producer::delivery::{Delivery, Part};
+
+    /// Fails a batch of two records with an error that contains `number`.
+    fn fail(failures: &Failures, number: usize) -> [Delivery; 2] {
+        let batch = Completion::new(0);
+        failures.add(&batch);
+        batch.complete(Part::whole(2), Err(error(number)));
+        [0, 1].map(|index| Delivery::new(Arc::clone(&batch), index, 0))
+    }
+
+    fn error(limit: usize) -> Error {
+        Error::TooManyCommits { limit }
+    }
+
+    fn flush(failures: &Failures) -> Flushed {
+        Flushed {
+            earlier: failures.unknown(),
+            pending: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn each_record_of_a_batch_must_be_read() {
+        let failures = Failures::default();
+        for delivery in fail(&failures, 1) {
+            assert_eq!(delivery.try_result(), Some(Err(error(1))));
+        }
+        assert_eq!(flush(&failures).report(), Ok(()));
+        let [first, _] = fail(&failures, 2);
+        for _ in 0..2 {
+            assert_eq!(first.try_result(), Some(Err(error(2))));
+        }
+        assert_eq!(flush(&failures).report(), Err(error(2)));
+        assert_eq!(flush(&failures).report(), Ok(()));
+    }
+
+    #[test]
+    fn dropped_deliveries_take_bounded_memory() {
+        let failures = Failures::default();
+        for number in 0..10_000 {
+            drop(fail(&failures, number));
+            assert!(failures.0.lock().batches.len() <= PRUNE_AT_MIN);
+        }
+        assert_eq!(flush(&failures).report(), Err(error(0)));
+        assert!(failures.unknown().is_empty());
+    }
+
+    #[test]
+    fn failures_outlast_a_cancelled_or_concurrent_flush() {
+        let failures = Failures::default();
+        drop(fail(&failures, 0));
+        drop(flush(&failures));
+        let concurrent = flush(&failures);
+        for number in 1..100 {
+            drop(fail(&failures, number));
+        }
+        assert_eq!(concurrent.report(), Err(error(0)));
+        assert_eq!(flush(&failures).report(), Err(error(1)));
+    }
+}
