@@ -84,7 +84,9 @@ async fn read_all(client: Client, topic: String, group: String) -> anyhow::Resul
             _ = terminate.recv() => break,
         }
     }
+    let is_complete = at_end(&consumer);
     // Commits the offsets for the next run and leaves the group.
     consumer.close().await?;
+    anyhow::ensure!(is_complete, "interrupted after {records} records");
     Ok(records)
 }

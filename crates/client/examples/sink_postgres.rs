@@ -10,7 +10,8 @@
 //! `FOR UPDATE`, so different partitions are written concurrently.
 //!
 //! **Guarantees.** Exactly once in this database, across `kill -9`, rebalances, lost commits and
-//! Postgres restarts (the sink then exits and must be restarted).
+//! Postgres restarts (the sink then exits and must be restarted). Records of aborted transactions
+//! are omitted.
 //!
 //! **Limits.** Effects outside the transaction are at least once. With `synchronous_commit = off`,
 //! Postgres may lose records together with their offset; they are then rewritten. Offsets are keyed
@@ -19,8 +20,8 @@
 
 use clap::Parser;
 use timberline_client::{
-    AssignedPartition, Client, ClientOptions, GroupOptions, ListenerFuture, Position,
-    RebalanceListener, RecordBatch,
+    AssignedPartition, Client, ClientOptions, ConsumerOptions, GroupOptions, Isolation,
+    ListenerFuture, Position, RebalanceListener, RecordBatch,
 };
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_postgres::NoTls;
@@ -53,7 +54,11 @@ async fn main() -> anyhow::Result<()> {
     database.batch_execute(SCHEMA).await?;
     let positions = Positions(connect(&args.database).await?);
     let client = Client::connect(ClientOptions::default().bootstrap([&args.bootstrap])).await?;
-    let options = GroupOptions::new("sink-postgres").topics([args.topic]);
+    // By default, a consumer also receives the records of aborted transactions.
+    let committed = ConsumerOptions::default().isolation(Isolation::ReadCommitted);
+    let options = GroupOptions::new("sink-postgres")
+        .topics([args.topic])
+        .fetch(committed);
     let mut consumer = client.group_consumer_with(options, positions).await?;
     let (mut interrupt, mut terminate) = (
         signal(SignalKind::interrupt())?,

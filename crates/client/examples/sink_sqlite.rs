@@ -12,7 +12,8 @@
 //!    that has lost its partition adds no duplicates.
 //!
 //! **Guarantees.** Exactly once in this database, across `kill -9`, rebalances and lost commits.
-//! Group offsets are committed only for `timberline group lag`.
+//! Records of aborted transactions are omitted. Group offsets are committed only for
+//! `timberline group lag`.
 //!
 //! **Limits.** Effects outside the transaction, such as email, are at least once. Offsets are keyed
 //! by topic name: remove a topic's rows from `positions` before recreating it. All members must use
@@ -27,8 +28,8 @@ use clap::Parser;
 use parking_lot::Mutex;
 use rusqlite::{Connection, ErrorCode, OptionalExtension, TransactionBehavior, params};
 use timberline_client::{
-    AssignedPartition, Client, ClientOptions, GroupOptions, ListenerFuture, Position,
-    RebalanceListener, RecordBatch,
+    AssignedPartition, Client, ClientOptions, ConsumerOptions, GroupOptions, Isolation,
+    ListenerFuture, Position, RebalanceListener, RecordBatch,
 };
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -57,7 +58,11 @@ async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let database = Database::open(&args.database)?;
     let client = Client::connect(ClientOptions::default().bootstrap([&args.bootstrap])).await?;
-    let options = GroupOptions::new("sink-sqlite").topics([args.topic]);
+    // By default, a consumer also receives the records of aborted transactions.
+    let committed = ConsumerOptions::default().isolation(Isolation::ReadCommitted);
+    let options = GroupOptions::new("sink-sqlite")
+        .topics([args.topic])
+        .fetch(committed);
     let mut consumer = client
         .group_consumer_with(options, database.clone())
         .await?;

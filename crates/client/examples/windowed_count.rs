@@ -9,8 +9,8 @@
 //! A member opens the file on assignment and closes it on revocation. The file lock, released at
 //! process exit, keeps two members from writing at once.
 //!
-//! **Guarantees.** Each record is counted exactly once, across `kill -9` and rebalances. Windows
-//! use record timestamps, so late and replayed records go to the right window.
+//! **Guarantees.** Each committed record is counted exactly once, across `kill -9` and rebalances.
+//! Windows use record timestamps, so late and replayed records go to the right window.
 //!
 //! **Limits.** All members share the directory, so they run on one host. A suspended member keeps
 //! its locks, and members that inherit its partitions exit after 30 s. Windows are never closed or
@@ -29,8 +29,8 @@ use clap::Parser;
 use parking_lot::Mutex;
 use redb::{Database, DatabaseError, ReadableTable, TableDefinition};
 use timberline_client::{
-    AssignedPartition, Client, ClientOptions, GroupOptions, ListenerFuture, Position,
-    RebalanceListener, RecordBatch, Revocation, TopicPartition,
+    AssignedPartition, Client, ClientOptions, ConsumerOptions, GroupOptions, Isolation,
+    ListenerFuture, Position, RebalanceListener, RecordBatch, Revocation, TopicPartition,
 };
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -67,7 +67,11 @@ async fn main() -> anyhow::Result<()> {
         open: Arc::default(),
     };
     let client = Client::connect(ClientOptions::default().bootstrap([&args.bootstrap])).await?;
-    let options = GroupOptions::new("windowed-count").topics([args.topic]);
+    // By default, a consumer also receives the records of aborted transactions.
+    let committed = ConsumerOptions::default().isolation(Isolation::ReadCommitted);
+    let options = GroupOptions::new("windowed-count")
+        .topics([args.topic])
+        .fetch(committed);
     let mut consumer = client.group_consumer_with(options, stores.clone()).await?;
     let (mut interrupt, mut terminate) = (
         signal(SignalKind::interrupt())?,

@@ -9,7 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tempfile::TempDir;
-use timberline_client::{Client, ClientOptions, NewTopic, ProducerOptions, ProducerRecord};
+use timberline_client::{
+    Client, ClientOptions, NewTopic, ProducerOptions, ProducerRecord, TransactionOptions,
+    TransactionalProducer,
+};
 pub(crate) use timberline_test_support::wait_for;
 use timberline_test_support::{SingleBroker, example, isolated_command};
 use tokio::task::JoinHandle;
@@ -148,7 +151,7 @@ impl Broker {
 }
 
 /// Sends records until stopped. Keys are `k0` to `k9`, values count up from 0, and timestamps start
-/// at 0 and are one second apart.
+/// at 0 and are one second apart. Aborted transactions lie between them.
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
     task: JoinHandle<u64>,
@@ -160,7 +163,7 @@ impl Load {
         let stopped = stop.clone();
         let task = tokio::spawn(async move {
             let producer = client.producer(ProducerOptions::default()).await.unwrap();
-            let mut sent = 0;
+            let (mut sent, mut aborting) = (0, transactional(&client).await);
             while !stopped.load(Ordering::Relaxed) {
                 for number in sent..sent + 20 {
                     // `flush` reports failures.
@@ -168,6 +171,9 @@ impl Load {
                 }
                 sent += 20;
                 producer.flush().await.unwrap();
+                if sent % 100 == 20 {
+                    abort_record(&mut aborting, topic).await;
+                }
                 // Throttle the load, so that kills fall between many small batches.
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -181,6 +187,25 @@ impl Load {
         self.stop.store(true, Ordering::Relaxed);
         self.task.await.unwrap()
     }
+}
+
+/// The value of aborted records.
+pub(crate) const ABORTED: &str = "aborted";
+
+pub(crate) async fn transactional(client: &Client) -> TransactionalProducer {
+    let producer = client.transactional_producer("aborting", TransactionOptions::default());
+    producer.await.unwrap()
+}
+
+/// Writes a record in a transaction, and aborts it.
+pub(crate) async fn abort_record(producer: &mut TransactionalProducer, topic: &str) {
+    let transaction = producer.transaction().await.unwrap();
+    transaction
+        .send(ProducerRecord::value(topic, ABORTED))
+        .await
+        .unwrap();
+    transaction.flush().await.unwrap();
+    transaction.abort().await.unwrap();
 }
 
 fn record(topic: &str, number: u64) -> ProducerRecord {

@@ -9,6 +9,7 @@
     reason = "a test that finds something missing is to fail there"
 )]
 
+mod guide;
 mod harness;
 mod output;
 mod postgres;

@@ -112,8 +112,7 @@ async fn every_record_is_in_postgres_once_although_sinks_are_killed() {
         sink.stop();
     }
     assert_eq!(number("SELECT count(*) FROM records"), sent);
-    let distinct =
-        "SELECT count(*) FROM (SELECT DISTINCT topic, part, \"offset\" FROM records) AS one";
-    assert_eq!(number(distinct), sent);
-    assert_eq!(number("SELECT sum(next)::bigint FROM positions"), sent);
+    let numbers =
+        "SELECT count(DISTINCT value) FROM records WHERE encode(value, 'escape') ~ '^[0-9]+$'";
+    assert_eq!(number(numbers), sent);
 }

@@ -32,12 +32,7 @@ async fn every_record_is_in_sqlite_once_although_sinks_and_broker_are_killed() {
         sink.stop();
     }
     assert_eq!(number("SELECT count(*) FROM records"), sent);
-    // Offsets are contiguous, so if each occurs once and the highest is the last one, no record is
-    // missing or duplicated.
-    let distinct = "SELECT count(*) FROM (SELECT DISTINCT topic, part, offset FROM records)";
-    assert_eq!(number(distinct), sent);
-    assert_eq!(number("SELECT sum(next) FROM positions"), sent);
-    let highest =
-        "SELECT sum(last) FROM (SELECT max(offset) + 1 AS last FROM records GROUP BY part)";
-    assert_eq!(number(highest), sent);
+    let numbers =
+        "SELECT count(DISTINCT value) FROM records WHERE CAST(value AS TEXT) GLOB '[0-9]*'";
+    assert_eq!(number(numbers), sent);
 }

@@ -23,10 +23,12 @@ async fn every_record_is_counted_once_although_counters_are_killed() {
     let admin = client.admin();
     let runtime = tokio::runtime::Handle::current();
     wait_for("all records", || {
-        let offsets = admin.group_offsets("windowed-count", &[]);
-        let offsets = tokio::task::block_in_place(|| runtime.block_on(offsets)).unwrap();
-        let done: i64 = offsets.iter().map(|first| first.offset.unwrap_or(0)).sum();
-        (done as u64 >= sent).then_some(())
+        let group = admin.describe_group("windowed-count", true);
+        let group = tokio::task::block_in_place(|| runtime.block_on(group)).unwrap();
+        let mut partitions = group.partitions.iter();
+        partitions
+            .all(|partition| partition.lag == Some(0))
+            .then_some(())
     });
     for counter in counters {
         counter.stop();

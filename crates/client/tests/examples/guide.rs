@@ -1,0 +1,168 @@
+//! Runs the guide's recipes under kills, on topics with aborted transactions.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use timberline_client::{
+    Client, ConsumerOptions, Isolation, Position, ProducerOptions, ProducerRecord,
+};
+use timberline_test_support::until_true;
+
+use crate::harness::{ABORTED, Broker, Load, Process, abort_record, transactional, wait_for};
+
+#[test]
+fn the_recipes_are_those_of_the_guide() {
+    let guide = include_str!("../../README.md");
+    for recipe in [
+        include_str!("recipes/manual.rs"),
+        include_str!("recipes/batches.rs"),
+        include_str!("recipes/tasks.rs"),
+        include_str!("recipes/transactions.rs"),
+        include_str!("recipes/partition.rs"),
+    ] {
+        assert!(guide.contains(recipe), "the guide lacks:\n{recipe}");
+    }
+}
+
+/// Writes the numbers below 100 in ten batches, each followed by an aborted transaction.
+async fn orders(broker: &Broker) -> Client {
+    let client = broker.topic("orders", 1).await;
+    let producer = client.producer(ProducerOptions::default()).await.unwrap();
+    let mut aborting = transactional(&client).await;
+    for batch in Vec::from_iter(0..100).chunks(10) {
+        for number in batch {
+            drop(
+                producer
+                    .send(ProducerRecord::value("orders", number.to_string()))
+                    .await
+                    .unwrap(),
+            );
+        }
+        producer.flush().await.unwrap();
+        abort_record(&mut aborting, "orders").await;
+    }
+    client
+}
+
+fn numbers(output: &str) -> Vec<u64> {
+    output
+        .lines()
+        .filter_map(|line| line.parse().ok())
+        .collect()
+}
+
+/// Kills a recipe that cannot finish record 55. Returns what it has processed, and its successor.
+fn kill_while_stuck(broker: &mut Broker, recipe: &str) -> (Vec<u64>, Process) {
+    let stuck = broker.example("recipes", &[recipe, "55"]);
+    wait_for("the record", || {
+        stuck.output().contains("stuck").then_some(())
+    });
+    // A wrong recipe needs an interval of auto-commit to lose the record.
+    std::thread::sleep(Duration::from_millis(1_500));
+    let processed = numbers(&stuck.output());
+    stuck.kill();
+    let next = broker.example("recipes", &[recipe]);
+    wait_for("the last record", || {
+        numbers(&next.output()).contains(&99).then_some(())
+    });
+    (processed, next)
+}
+
+async fn is_at_least_once(recipe: &str) -> (Broker, Process) {
+    let mut broker = Broker::start();
+    orders(&broker).await;
+    let (first, next) = kill_while_stuck(&mut broker, recipe);
+    wait_for("every record", || {
+        let all = BTreeSet::from_iter(first.iter().copied().chain(numbers(&next.output())));
+        (all.len() == 100).then_some(())
+    });
+    assert!(
+        !numbers(&next.output()).contains(&0),
+        "nothing was committed"
+    );
+    (broker, next)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn manual_commits_lose_no_record() {
+    is_at_least_once("manual").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_batches_lose_no_record() {
+    is_at_least_once("batches").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tasks_lose_no_record_and_commit_when_stopped() {
+    let (broker, next) = is_at_least_once("tasks").await;
+    let output = next.stop();
+    // The recipe also receives the aborted records. Each of them and its marker take an offset.
+    assert!(output.contains(ABORTED));
+    let offsets = broker
+        .client()
+        .await
+        .admin()
+        .group_offsets("billing", &[])
+        .await
+        .unwrap();
+    assert!(offsets[0].offset >= Some(118), "{offsets:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn committing_first_repeats_no_record() {
+    let mut broker = Broker::start();
+    orders(&broker).await;
+    let (first, next) = kill_while_stuck(&mut broker, "at-most-once");
+    assert_eq!(
+        [first, numbers(&next.output())],
+        [Vec::from_iter(0..55), Vec::from_iter(56..100)]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reading_to_the_end_stops_after_a_transaction_marker() {
+    let mut broker = Broker::start();
+    orders(&broker).await;
+    let output = broker.example("recipes", &["partition"]).wait_for_exit();
+    assert_eq!(output.lines().count(), 110, "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transactions_convert_each_committed_record_once() {
+    let mut broker = Broker::start();
+    let load = Load::start(broker.topic("prices", 4).await, "prices");
+    let client = broker.topic("euros", 1).await;
+    let committed = ConsumerOptions::default().isolation(Isolation::ReadCommitted);
+    let mut output = client.consumer(committed).await.unwrap();
+    output.assign("euros", 0, Position::Earliest).await.unwrap();
+    let mut values = Vec::new();
+    let mut read_until = async |count: usize| {
+        while values.len() < count {
+            let record = tokio::time::timeout(timberline_test_support::TEST_TIMEOUT, output.recv());
+            let value = record.await.unwrap().unwrap().value.unwrap();
+            values.push(String::from_utf8(value.into()).unwrap());
+        }
+        values.clone()
+    };
+    for round in 1..=3 {
+        let converter = broker.example("recipes", &["transactions"]);
+        let end = async || {
+            client
+                .admin()
+                .list_offsets("euros", &[(0, Position::Latest)])
+                .await
+                .unwrap()[0]
+                .offset
+        };
+        let before = end().await;
+        until_true("more output", async || end().await > before + 100).await;
+        read_until(round * 50).await;
+        converter.kill();
+    }
+    let _converter = broker.example("recipes", &["transactions"]);
+    let sent = load.stop().await;
+    let mut converted = numbers(&read_until(sent as usize).await.join("\n"));
+    converted.sort_unstable();
+    assert_eq!(converted, Vec::from_iter(0..sent));
+}
