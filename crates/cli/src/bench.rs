@@ -250,7 +250,7 @@ async fn run_until_signal(
         _ = work => {}
         _ = signals.again() => {}
     }
-    Err(Failure::failed(format!("interrupted by {name}")))
+    Err(Failure::interrupted(name))
 }
 
 async fn run_end_to_end(args: EndToEndArgs) -> Result<(), Failure> {

@@ -143,6 +143,16 @@ impl Failure {
         Failure::new(FAILED, cause)
     }
 
+    /// A signal ended a command that had a goal.
+    pub(crate) fn interrupted(signal: &str) -> Failure {
+        Failure::failed(format!("interrupted by {signal}"))
+    }
+
+    /// Whether the reader of standard output has closed it.
+    pub(crate) fn is_closed_output(&self) -> bool {
+        self.quiet
+    }
+
     pub(crate) fn usage(cause: impl Into<String>) -> Failure {
         Failure::new(USAGE, cause)
     }

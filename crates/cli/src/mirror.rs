@@ -80,7 +80,7 @@ pub(crate) async fn run(args: MirrorArgs) -> Result<(), Failure> {
     if args.verify {
         return tokio::select! {
             verified = Box::pin(verify(&mut mirror, args.common.output)) => verified,
-            name = signals.next() => Err(Failure::failed(format!("interrupted by {name}"))),
+            name = signals.next() => Err(Failure::interrupted(name)),
         };
     }
     if args.dry_run {
@@ -114,14 +114,22 @@ pub(crate) async fn run(args: MirrorArgs) -> Result<(), Failure> {
         }
     });
     tokio::pin!(copying);
-    tokio::select! {
+    let signal = tokio::select! {
         done = &mut copying => return done.map(drop).map_err(Failure::from),
-        _ = signals.next() => stop.store(true, Ordering::Relaxed),
+        name = signals.next() => name,
+    };
+    stop.store(true, Ordering::Relaxed);
+    let done = tokio::select! {
+        done = &mut copying => done,
+        name = signals.again() => return Err(Failure::interrupted(name)),
+    };
+    if !args.until_end {
+        return done.map(drop).map_err(Failure::from);
     }
-    tokio::select! {
-        done = &mut copying => done.map(drop).map_err(Failure::from),
-        name = signals.again() => Err(Failure::failed(format!("interrupted by {name}"))),
-    }
+    let failure = done.map_or_else(Failure::from, |_| {
+        Failure::failed("the copy may be incomplete").next("Run the command again to continue.")
+    });
+    Err(failure.while_doing(&format!("interrupted by {signal}")))
 }
 
 async fn verify(mirror: &mut Mirror, format: Format) -> Result<(), Failure> {

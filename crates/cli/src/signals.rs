@@ -14,6 +14,8 @@ use crate::failure::{FAILED, Failure};
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Signals received within this interval count as one shutdown request.
 const DEBOUNCE: Duration = Duration::from_millis(500);
+/// How long after another command of its pipeline a command may get their common signal.
+const PIPELINE_DELAY: Duration = Duration::from_millis(200);
 
 /// Listens for SIGINT and for SIGTERM, which `timeout`, systemd and container runtimes send.
 pub(crate) struct Signals {
@@ -35,6 +37,11 @@ impl Signals {
             _ = self.terminate.recv() => "SIGTERM",
             _ = self.interrupt.recv() => "SIGINT",
         }
+    }
+
+    /// Call this when the other end of a pipe has closed. Returns the signal, if one is the cause.
+    pub(crate) async fn cause_of_closed_pipe(&mut self) -> Option<&'static str> {
+        tokio::time::timeout(PIPELINE_DELAY, self.next()).await.ok()
     }
 
     /// Waits for a second signal and returns its name. Ignores immediate duplicates, because
@@ -94,6 +101,6 @@ pub(crate) async fn until_signal<T>(work: impl Future<Output = T>) -> Result<T, 
     let mut signals = Signals::listen()?;
     tokio::select! {
         done = Box::pin(work) => Ok(done),
-        name = signals.next() => Err(Failure::failed(format!("interrupted by {name}"))),
+        name = signals.next() => Err(Failure::interrupted(name)),
     }
 }

@@ -122,6 +122,9 @@ struct ConfigArgs {
     /// Reset a key to its default; repeatable.
     #[arg(long, value_name = "KEY")]
     reset: Vec<String>,
+    /// Do not ask for confirmation. Only a terminal is asked, if lower retention would delete records.
+    #[arg(short, long)]
+    yes: bool,
     /// Validate without making changes.
     #[arg(long)]
     dry_run: bool,
@@ -344,6 +347,9 @@ async fn config(args: ConfigArgs) -> Result<(), Failure> {
     }
     let changes: Vec<_> = changes.into_values().collect();
     let names = args.topics.resolve(&admin).await?;
+    if !args.dry_run && !args.yes {
+        retention::confirm(&admin, &args.common.client.cluster_name(), &names, &changes).await?;
+    }
     for_each(
         &names,
         args.topics.is_single(),
@@ -358,7 +364,7 @@ async fn config(args: ConfigArgs) -> Result<(), Failure> {
                 true => admin.describe_config(name).await?,
                 false => admin.alter_config(name, &changes, args.dry_run).await?,
             };
-            retention::warnings(name, &before, &entries).for_each(|message| warn(&message));
+            retention::Lowered::between(&before, &entries).warn(name, "now deletes");
             if args.dry_run && !changes.is_empty() {
                 entries = preview(&admin, name, TopicChange::Configure(&changes))
                     .await?

@@ -326,9 +326,9 @@ async fn collect_outcomes(queues: Vec<Option<PartitionQueue>>) -> Outcomes {
     let mut outcomes = Outcomes::default();
     for queue in queues.into_iter().flatten() {
         drop(queue.sender);
-        if let Ok(done) = queue.task.await {
-            outcomes.merge(done);
-        }
+        // Without this task's outcomes, its failed records would not be counted.
+        let done = queue.task.await;
+        outcomes.merge(done.unwrap_or_else(|error| std::panic::resume_unwind(Box::new(error))));
     }
     outcomes
 }

@@ -3,21 +3,23 @@
 //! Output is flushed before the next poll, so that only printed records are committed.
 
 use std::collections::BTreeSet;
+use std::io::{Write, stderr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use timberline_client::{
-    Client, ConsumerOptions, Error, GroupConsumer, GroupOptions, OffsetReset, Position,
+    Client, ConsumerOptions, Error, GroupConsumer, GroupOptions, OffsetReset, Position, Reason,
     RecordBatch, TopicPartition,
 };
 
 use super::outages::{Outages, outage_deadline, sleep_until};
 use super::plan::{LeaderlessPartitions, Planner, Ranges};
 use super::printer::Printer;
-use super::{ConsumeArgs, any_leaderless};
-use crate::failure::Failure;
+use super::{ConsumeArgs, End, Event, any_leaderless, warn_of_deletion};
+use crate::failure::{Failure, cause_of};
+use crate::output::warn;
 use crate::signals::{Signals, listen_while_writing};
-use crate::values::From;
+use crate::values::{From, count};
 use crate::waiting::Watch;
 
 /// How often an idle member checks whether it has reached the end offsets or cannot start reading a
@@ -32,7 +34,7 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let reset = match args.from {
         From::Beginning => OffsetReset::Earliest,
-        From::End => OffsetReset::Latest,
+        From::End => reset_from_end(args, client, group, &topics).await?,
         From::Offset(_) | From::Time(_) => {
             return Err(Failure::usage(
                 "a group resumes from its committed offsets; --from applies only to a new group and must be beginning or end",
@@ -44,13 +46,14 @@ pub(super) async fn run(
         .topics(&topics)
         .instance_id(args.instance.clone())
         .offset_reset(reset)
+        .out_of_range(OffsetReset::Error)
         .fetch(args.fetching());
     let goal = match args.until_end {
         true => Some(EndOffsets::find(client, &topics).await?),
         false => None,
     };
     // Install handlers before joining, so that an interrupted member leaves the group.
-    let signals = listen_while_writing()?;
+    let mut signals = listen_while_writing()?;
     let consumer = client.group_consumer(options).await?;
     let membership = consumer.membership();
     let (watched, group) = (client.clone(), group.to_owned());
@@ -74,7 +77,7 @@ pub(super) async fn run(
         received_at: Instant::now(),
         starting_since: None,
         current_batch: None,
-        signals,
+        signals: &mut signals,
         args,
     };
     let outcome = match member.printer.begin() {
@@ -82,11 +85,53 @@ pub(super) async fn run(
         Err(error) => Err(error.into()),
     };
     // Flush the records read so far, even after a failure.
-    let ended = member.printer.end();
+    let flushed = member.printer.end();
+    let is_printed = outcome.is_ok() && flushed.is_ok();
     // Leave even if the output is closed, so that partitions are reassigned immediately.
-    member.leave(outcome.is_ok() && ended.is_ok()).await?;
-    outcome?;
-    Ok(ended?)
+    let left = member.leave(is_printed).await;
+    let outcome = outcome.and_then(|end| end.and_flushed(flushed));
+    match (args.conclude(outcome, &mut signals).await, left) {
+        (Err(failure), Err(left)) if !failure.is_closed_output() => {
+            Err(failure.also(&format!("In addition, {}.", left.cause())))
+        }
+        (concluded, left) => left.and(concluded),
+    }
+}
+
+/// Where `--from end` starts the partitions that have no committed offset. For an existing group,
+/// their records are unread, for example because the partitions were added while it was stopped.
+async fn reset_from_end(
+    args: &ConsumeArgs,
+    client: &Client,
+    group: &str,
+    topics: &[String],
+) -> Result<OffsetReset, Failure> {
+    let offsets = loop {
+        match client.admin().group_offsets(group, &[]).await {
+            Err(error) if error.reason() == Some(Reason::UnknownGroup) => break Vec::new(),
+            Err(error) if error.is_retriable() && !args.is_bounded() => {
+                let _ = writeln!(stderr(), "waiting: {}", cause_of(&error));
+            }
+            offsets => break offsets?,
+        }
+    };
+    let committed = offsets.iter().filter(|entry| entry.offset.is_some());
+    let committed = Vec::from_iter(committed.map(|entry| &entry.topic));
+    if committed.is_empty() {
+        return Ok(OffsetReset::Latest);
+    }
+    for topic in topics {
+        let partitions = client.metadata(topic).await?.partitions.len();
+        let missing =
+            partitions.saturating_sub(committed.iter().filter(|name| **name == topic).count());
+        if missing > 0 {
+            warn(&format!(
+                "--from end applies only to a new group: {group} reads {} of {topic} without a committed offset from the beginning",
+                count(missing, "partition")
+            ));
+        }
+    }
+    Ok(OffsetReset::Earliest)
 }
 
 /// The end offsets of the partitions when the command started.
@@ -154,20 +199,21 @@ struct Member<'a> {
     starting_since: Option<Instant>,
     /// The topic, partition and first offset of the records being printed.
     current_batch: Option<(Arc<str>, i32, i64)>,
-    signals: Signals,
+    signals: &'a mut Signals,
     args: &'a ConsumeArgs,
 }
 
 impl Member<'_> {
-    async fn run(&mut self) -> Result<(), Failure> {
+    async fn run(&mut self) -> Result<End, Failure> {
         while self.remaining > 0 && !self.has_reached_end_offsets() {
             match self.wait().await? {
-                Some(Ok(batch)) => self.print(&batch).await?,
-                Some(Err(error)) => self.skip_unreadable(error).await?,
-                None => return Ok(()),
+                Event::Received(Ok(batch)) => self.print(&batch).await?,
+                Event::Received(Err(error)) => self.skip_unreadable(error).await?,
+                Event::Changed => {}
+                Event::Signal(signal) => return Ok(End::Interrupted(signal)),
             }
         }
-        Ok(())
+        Ok(End::Complete)
     }
 
     /// Leaves the group, first rewinding to any batch that could not be printed.
@@ -178,15 +224,16 @@ impl Member<'_> {
             let _ = self.consumer.seek(&topic, partition, back).await;
         }
         tokio::select! {
-            left = self.consumer.close() => Ok(left?),
+            left = self.consumer.close() => left.map_err(|error| {
+                Failure::from(error).while_doing("the group may receive the last records again")
+            }),
             // A second signal aborts the wait for the coordinator.
-            name = self.signals.again() => Err(Failure::failed(format!("interrupted by {name}"))
+            name = self.signals.again() => Err(Failure::interrupted(name)
                 .next("The partitions will be reassigned when the session times out.")),
         }
     }
 
-    /// Waits for a batch. Returns `None` if a signal arrives or the end offsets are reached.
-    async fn wait(&mut self) -> Result<Option<Result<RecordBatch, Error>>, Failure> {
+    async fn wait(&mut self) -> Result<Event, Failure> {
         let timeout = self.args.timeout.unwrap_or(Duration::MAX);
         let starved = tokio::time::sleep(timeout);
         tokio::pin!(starved);
@@ -199,10 +246,10 @@ impl Member<'_> {
             tokio::select! {
                 // Check signals first, because a busy consumer always has a batch ready.
                 biased;
-                _ = self.signals.next() => return Ok(None),
+                signal = self.signals.next() => return Ok(Event::Signal(signal)),
                 next = self.consumer.recv_batch() => {
                     self.received_at = Instant::now();
-                    return Ok(Some(next));
+                    return Ok(Event::Received(next));
                 }
                 Ok(()) = self.outages.updates.changed() => {}
                 () = &mut starved => {
@@ -212,7 +259,7 @@ impl Member<'_> {
                 () = sleep_until(give_up) => return Err(self.lost_contact()),
                 () = tokio::time::sleep(POLL_INTERVAL), if limit.is_some() => {
                     if self.has_reached_end_offsets() {
-                        return Ok(None);
+                        return Ok(Event::Changed);
                     }
                 }
             }
@@ -273,9 +320,28 @@ impl Member<'_> {
         Ok(())
     }
 
-    /// Skips damaged records if requested.
+    /// Continues at the log start if the group's offset is not in the log. Skips damaged records if
+    /// requested.
     async fn skip_unreadable(&mut self, error: Error) -> Result<(), Failure> {
-        let (TopicPartition { topic, partition }, to) = self.args.after_damage(error)?;
+        let (TopicPartition { topic, partition }, to) = match &error {
+            &Error::OffsetOutOfRange {
+                ref topic,
+                partition,
+                offset,
+                log_start,
+                high_watermark,
+            } => {
+                let at = TopicPartition::new(&**topic, partition);
+                match offset < log_start {
+                    true => warn_of_deletion(&at, offset, log_start),
+                    false => warn(&format!(
+                        "{at}: the group's offset {offset} is beyond the end, {high_watermark}; reading again from {log_start}"
+                    )),
+                }
+                (at, log_start)
+            }
+            _ => self.args.after_damage(error)?,
+        };
         let position = Position::Offset(to);
         self.consumer.seek(&topic, partition, position).await?;
         Ok(())

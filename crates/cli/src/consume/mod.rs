@@ -42,7 +42,7 @@ use scalar::Scalar;
 ///
 /// By default, reads from the beginning and then waits for new records. Waits indefinitely for an
 /// unavailable broker, except with --until-end or --count, where --request-timeout applies (exit
-/// code 4).
+/// code 4). Ctrl-C and SIGTERM make those bounded reads fail (exit code 1).
 #[derive(Debug, Args)]
 #[command(after_help = r"Examples:
   timberline consume greetings --until-end
@@ -63,8 +63,9 @@ pub(crate) struct ConsumeArgs {
     #[command(flatten)]
     topics: Topics,
 
-    /// Consume as a member of this group, resuming from its committed offsets. A new group starts
-    /// at --from (beginning or end).
+    /// Consume as a member of this group, resuming from its committed offsets. Only a group without
+    /// any starts at --from (beginning or end). A record is committed once it is printed, even into a
+    /// pipe whose reader discards it: take a few records with --count, not with `| head`.
     #[arg(short, long, value_name = "GROUP", add = ArgValueCandidates::new(groups), conflicts_with_all = ["tail", "partitions"])]
     group: Option<String>,
 
@@ -167,14 +168,58 @@ enum RecordFormat {
     Jsonl,
 }
 
+/// Why reading has ended.
+enum End {
+    /// --count or the end offsets are reached.
+    Complete,
+    Interrupted(&'static str),
+}
+
+impl End {
+    /// Adds the result of the last write. A signal may also have ended the output's reader.
+    fn and_flushed(self, flushed: io::Result<()>) -> Result<End, Failure> {
+        match (self, flushed.map_err(Failure::from)) {
+            (end @ End::Interrupted(_), Err(failure)) if failure.is_closed_output() => Ok(end),
+            (end, flushed) => flushed.map(|()| end),
+        }
+    }
+}
+
+/// What ends the wait for a batch.
+enum Event {
+    Received(Result<RecordBatch, Error>),
+    /// The partitions to read or their ends may have changed.
+    Changed,
+    Signal(&'static str),
+}
+
 /// Advice for an unreachable leader.
 const UNREACHABLE_ADVICE: &str = "Start the broker, then read again. If it is running, set --grpc-advertise to an address that this client can reach.";
 
 impl ConsumeArgs {
     /// The maximum outage duration, or `None` for no limit.
     fn outage_limit(&self) -> Option<Duration> {
-        let bounded = self.until_end || self.count.is_some();
-        bounded.then_some(self.client.request_timeout)
+        self.is_bounded().then_some(self.client.request_timeout)
+    }
+
+    fn is_bounded(&self) -> bool {
+        self.until_end || self.count.is_some()
+    }
+
+    /// The command's result. A signal is the normal end only of an unbounded read.
+    async fn conclude(
+        &self,
+        outcome: Result<End, Failure>,
+        signals: &mut Signals,
+    ) -> Result<(), Failure> {
+        let signal = match outcome {
+            Ok(End::Interrupted(signal)) if self.is_bounded() => signal,
+            Err(failure) if self.is_bounded() && failure.is_closed_output() => {
+                signals.cause_of_closed_pipe().await.ok_or(failure)?
+            }
+            outcome => return outcome.map(drop),
+        };
+        Err(Failure::interrupted(signal).while_doing("the output is incomplete"))
     }
 
     /// The error for an expired `--timeout`.
@@ -315,8 +360,9 @@ pub(crate) async fn run(mut args: ConsumeArgs) -> Result<(), Failure> {
     reading.printer.begin()?;
     let outcome = reading.run().await;
     // Flush the records read so far, even after a failure.
-    reading.printer.end()?;
-    outcome
+    let flushed = reading.printer.end();
+    let outcome = outcome.and_then(|end| end.and_flushed(flushed));
+    args.conclude(outcome, &mut reading.signals).await
 }
 
 struct Reading<'a> {
@@ -359,11 +405,11 @@ impl Reading<'_> {
         self.remaining == 0 || self.ends.is_empty() && self.late.missing().is_empty()
     }
 
-    async fn run(&mut self) -> Result<(), Failure> {
+    async fn run(&mut self) -> Result<End, Failure> {
         while !self.is_over() {
             // Poll here too, because a busy consumer never reaches `wait`.
-            if self.signals.next().now_or_never().is_some() {
-                return Ok(());
+            if let Some(signal) = self.signals.next().now_or_never() {
+                return Ok(End::Interrupted(signal));
             }
             if let Some(found) = self.late.next().now_or_never() {
                 self.begin(found?).await?;
@@ -377,8 +423,9 @@ impl Reading<'_> {
                 None => {
                     self.printer.flush()?;
                     match self.wait().await? {
-                        Some(next) => next,
-                        None => continue,
+                        Event::Received(next) => next,
+                        Event::Changed => continue,
+                        Event::Signal(signal) => return Ok(End::Interrupted(signal)),
                     }
                 }
             };
@@ -388,11 +435,10 @@ impl Reading<'_> {
                 Err(error) => self.skip_unreadable(error).await?,
             }
         }
-        Ok(())
+        Ok(End::Complete)
     }
 
-    /// Waits for a batch. Returns `None` if partitions were added or a signal arrived.
-    async fn wait(&mut self) -> Result<Option<Result<RecordBatch, Error>>, Failure> {
+    async fn wait(&mut self) -> Result<Event, Failure> {
         let timeout = self.args.timeout.unwrap_or(Duration::MAX);
         let starved = tokio::time::sleep(timeout);
         tokio::pin!(starved);
@@ -402,11 +448,11 @@ impl Reading<'_> {
             let give_up = outage_deadline(since.chain(self.late.since()), self.received_at, limit);
             tokio::select! {
                 biased;
-                next = self.consumer.recv_batch(), if !self.ends.is_empty() => return Ok(Some(next)),
+                next = self.consumer.recv_batch(), if !self.ends.is_empty() => return Ok(Event::Received(next)),
                 found = self.late.next() => {
                     let found = found?;
                     self.begin(found).await?;
-                    return Ok(None);
+                    return Ok(Event::Changed);
                 }
                 // The sender lives as long as the consumer.
                 _ = self.outages.updates.changed() => {}
@@ -420,10 +466,7 @@ impl Reading<'_> {
                 () = &mut starved => {
                     return Err(self.args.timeout_failure(timeout, self.unreachable_error()));
                 }
-                _ = self.signals.next() => {
-                    self.remaining = 0;
-                    return Ok(None);
-                }
+                signal = self.signals.next() => return Ok(Event::Signal(signal)),
             }
         }
     }
@@ -511,10 +554,7 @@ impl Reading<'_> {
             let at = TopicPartition::new(&**topic, *partition);
             // A log start offset that advances before the first batch needs no warning.
             if self.begun.contains(&at) {
-                let _ = writeln!(
-                    io::stderr(),
-                    "warning: {topic}/{partition}: the records from {offset} to {log_start} were deleted before they were read"
-                );
+                warn_of_deletion(&at, *offset, *log_start);
             }
             return self.resume_at(&at, *log_start).await;
         }
@@ -534,6 +574,13 @@ impl Reading<'_> {
             .await?;
         Ok(())
     }
+}
+
+fn warn_of_deletion(at: &TopicPartition, offset: i64, log_start: i64) {
+    let _ = writeln!(
+        io::stderr(),
+        "warning: {at}: the records from {offset} to {log_start} were deleted before they were read"
+    );
 }
 
 fn warn(error: &Error) {

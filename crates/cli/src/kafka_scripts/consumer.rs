@@ -351,7 +351,10 @@ pub(super) async fn run(args: &ConsumerArgs) -> Result<(), Failure> {
     let (mut reader, mut signals) = (Reader::open(args).await?, Signals::listen()?);
     let result = tokio::select! {
         result = reader.read() => result,
-        _ = signals.next() => Ok(()),
+        name = signals.next() => match args.max_messages.is_some() || args.timeout_ms.is_some() {
+            true => Err(Failure::interrupted(name)),
+            false => Ok(()),
+        },
     };
     let closed = timeout(CLOSE_TIMEOUT, reader.close()).await;
     let _ = writeln!(

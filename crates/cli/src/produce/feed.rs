@@ -142,6 +142,15 @@ impl FeedState {
         is_line_input: bool,
     ) -> Failure {
         let open_since = self.abort.as_ref().and_then(|abort| abort.open_since());
+        if let Some(first) = open_since
+            && self
+                .abort
+                .as_ref()
+                .is_some_and(|abort| abort.is_committing())
+        {
+            let unit = if is_line_input { "line" } else { "piece" };
+            return failure.next(undecided_transaction(unit, first));
+        }
         match (outcomes.acknowledged, is_line_input) {
             (0, _) => failure.next("Nothing was committed."),
             (_, true) => {
@@ -164,16 +173,14 @@ impl FeedState {
     ) -> Option<Failure> {
         let first = outcomes.failures.first()?;
         let message = match outcomes.acknowledged {
+            0 if first.error.outcome_unknown() => "no commit was confirmed".to_owned(),
             0 => "nothing was committed".to_owned(),
             committed => format!("{} committed before", count(committed, "record")),
         };
         let failure = Failure::from(first.error.clone()).while_doing(&message);
         Some(match (is_line_input, first.error.outcome_unknown()) {
             (true, false) => with_resume_hint(failure, first.tag),
-            (true, true) => failure.also(&format!(
-                "The transaction that began with line {} is committed as a whole or not at all: look for its records before you send them again.",
-                first.tag
-            )),
+            (true, true) => failure.also(&undecided_transaction("line", first.tag)),
             (false, _) => failure,
         })
     }
@@ -235,6 +242,13 @@ impl FeedState {
             )),
         })
     }
+}
+
+/// Advice for a commit whose outcome is unknown.
+fn undecided_transaction(unit: &str, first: u64) -> String {
+    format!(
+        "The transaction that began with {unit} {first} is committed as a whole or not at all: look for its records before you send them again."
+    )
 }
 
 /// The line after the last failure, if the failed lines are contiguous.

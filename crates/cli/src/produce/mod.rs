@@ -10,9 +10,9 @@ mod feed;
 mod input;
 mod records;
 mod sink;
+mod source;
 
-use std::fs::File;
-use std::io::{self, IsTerminal, Read};
+use std::io::{self, IsTerminal};
 use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -41,6 +41,7 @@ use copies::CopyPartitioner;
 use delay_route::DelayRoute;
 use feed::{FeedState, Feeder, KeyUse};
 use sink::{Sink, Transactions};
+use source::Source;
 
 /// Produce records from lines of standard input, JSON, or chunks of a file.
 ///
@@ -50,6 +51,9 @@ use sink::{Sink, Transactions};
 /// Text must be UTF-8. Byte-order marks and Windows carriage returns are removed. Blank lines are
 /// skipped in keyed and JSON input, and are empty records otherwise. If a line is rejected, the
 /// error shows how to resume with --from-line.
+///
+/// After Ctrl-C or SIGTERM, the command aborts an open transaction, discards an incomplete line and
+/// fails. It cannot tell if only the command that writes its input fails.
 ///
 /// A JSON record goes to the partition that it specifies. A record consumed from a topic (one with
 /// an `offset`) keeps its partition only if both topics have the same partition count; otherwise it
@@ -170,7 +174,7 @@ pub(crate) async fn run(mut args: ProduceArgs) -> Result<(), Failure> {
     if args.chunk == 0 {
         return Err(Failure::usage("--chunk must be at least 1 byte"));
     }
-    let (source, total) = open(&args)?;
+    let source = Source::open(&args)?;
     let client = args.client.connect().await?;
     let partitions = check_partition(&client, &args).await?;
     let encodes = args
@@ -202,12 +206,13 @@ pub(crate) async fn run(mut args: ProduceArgs) -> Result<(), Failure> {
         .delivery_timeout(args.timeout);
     let (sink, producer) = sink(&client, &args, options).await?;
     let tally = sink.tally();
-    let progress = progress(&args, total, Arc::clone(&tally));
+    let progress = progress(&args, source.len, Arc::clone(&tally));
     let begun = Instant::now();
 
     let watch = watch(&client, &args, producer.clone(), tally);
     let feeding = Arc::new(FeedState::new(&sink, args.from_line));
     let mut signals = Signals::listen()?;
+    let source = source.into_reader(&args)?;
     let is_line_input = args.file.is_none();
     let in_transactions = args.transactional_id.is_some();
     let fed = {
@@ -228,10 +233,11 @@ pub(crate) async fn run(mut args: ProduceArgs) -> Result<(), Failure> {
         })
     };
     let (outcomes, stopped) = tokio::select! {
-        fed = fed => fed
-            .map_err(|error| Failure::failed(format!("the reading thread ended early: {error}")))?,
+        biased;
         // Do not wait for the reader thread, which may block on input indefinitely.
         name = signals.next() => feeding.interrupt(name, is_line_input).await,
+        fed = fed => fed
+            .map_err(|error| Failure::failed(format!("the reading thread ended early: {error}")))?,
     };
     drop((progress, watch));
     if let Some(producer) = producer.filter(|_| !feeding.is_stopped()) {
@@ -245,7 +251,8 @@ pub(crate) async fn run(mut args: ProduceArgs) -> Result<(), Failure> {
         "failed": outcomes.failed,
         "seconds": seconds,
     });
-    print(format, &value, || format!("{}\n", outcomes.acknowledged))?;
+    // A closed output must not hide a failure.
+    let printed = print(format, &value, || format!("{}\n", outcomes.acknowledged));
     let rejected = match in_transactions {
         true => feeding.not_committed(&outcomes, is_line_input),
         false => feeding.rejected(&outcomes, is_line_input),
@@ -281,7 +288,7 @@ pub(crate) async fn run(mut args: ProduceArgs) -> Result<(), Failure> {
             );
             Err(failure.while_doing(&message))
         }
-        (None, None) => Ok(()),
+        (None, None) => printed,
     }
 }
 
@@ -303,23 +310,6 @@ async fn sink(
     producer.prepare(&args.topic).await?;
     let pump = Pump::new(producer.clone(), Handle::current(), PumpOptions::default());
     Ok((Sink::Plain(Box::new(pump)), Some(producer)))
-}
-
-/// Opens the input and returns it with its length, if known.
-fn open(args: &ProduceArgs) -> Result<(Box<dyn Read + Send>, Option<u64>), Failure> {
-    let Some(path) = args.file.as_ref().filter(|path| path.as_os_str() != "-") else {
-        return Ok((Box::new(io::stdin()), None));
-    };
-    let failed = |error| Failure::failed(format!("reading {}: {error}", path.display()));
-    let file = File::open(path).map_err(failed)?;
-    let metadata = file.metadata().map_err(failed)?;
-    if metadata.is_dir() {
-        return Err(
-            Failure::failed(format!("{} is a directory", path.display()))
-                .next("Send the directory as an archive: `tar c DIR | timberline produce TOPIC --file -`."),
-        );
-    }
-    Ok((Box::new(file), metadata.is_file().then_some(metadata.len())))
 }
 
 /// Validates `--partition` before reading input, and returns the partition count.

@@ -1,6 +1,7 @@
 //! Sends records either directly to the producer or to a task that writes them in transactions.
 
 use std::num::NonZeroU64;
+use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -41,6 +42,8 @@ pub(super) struct Abort {
     signal: Notify,
     /// The first line or chunk of the open transaction, or 0 if everything is committed.
     open_since: AtomicU64,
+    /// The open transaction may be committed, even if an abort is requested.
+    is_committing: AtomicBool,
 }
 
 impl Abort {
@@ -57,6 +60,10 @@ impl Abort {
         while !self.is_requested() {
             self.signal.notified().await;
         }
+    }
+
+    pub(super) fn is_committing(&self) -> bool {
+        self.is_committing.load(Ordering::SeqCst)
     }
 
     /// The first line or chunk that was sent but not committed.
@@ -145,7 +152,7 @@ impl Sink {
                 }
                 drop(transactions.lines);
                 let done = transactions.handle.block_on(transactions.task);
-                done.unwrap_or_default()
+                done.unwrap_or_else(|error| resume_unwind(Box::new(error)))
             }
         }
     }
@@ -198,6 +205,7 @@ impl Writer {
                     abort.open_since.store(0, Ordering::SeqCst);
                     outcomes.acknowledged += written.records;
                     outcomes.acknowledged_bytes += written.bytes;
+                    abort.is_committing.store(false, Ordering::SeqCst);
                     self.tally.acknowledge(written.records, written.bytes);
                 }
                 Ok(false) => {
@@ -206,6 +214,9 @@ impl Writer {
                 }
                 Err(error) => {
                     outcomes.failed = written.records.max(1);
+                    abort
+                        .is_committing
+                        .fetch_and(error.outcome_unknown(), Ordering::SeqCst);
                     outcomes.failures.push(FailedRecord { tag, error });
                     self.tally.fail(outcomes.failed);
                     return outcomes;
@@ -243,8 +254,19 @@ async fn write(
         }
     }
     let is_incomplete = written.records < every && lines.abort.input_failed.load(Ordering::SeqCst);
-    match is_incomplete || lines.abort.is_requested() {
-        true => transaction.abort().await.map(|()| false),
-        false => transaction.commit().await.map(|()| true),
+    let abort = &lines.abort;
+    if !is_incomplete {
+        // A signal can still abort the transaction while its records wait for a broker.
+        tokio::select! {
+            biased;
+            () = abort.wait_for_request() => {}
+            // `commit` reports a failure.
+            _ = transaction.flush() => abort.is_committing.store(true, Ordering::SeqCst),
+        }
     }
+    if is_incomplete || abort.is_requested() {
+        abort.is_committing.store(false, Ordering::SeqCst);
+        return transaction.abort().await.map(|()| false);
+    }
+    transaction.commit().await.map(|()| true)
 }

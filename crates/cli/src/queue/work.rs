@@ -47,8 +47,8 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// worker dies. Ctrl-C waits for running commands; a second one kills them.
 ///
 /// The worker fails if it reaches no broker within --request-timeout. With --idle or --count, it also
-/// fails if a record ran out of attempts and was dropped, or if a lock was lost or an outcome is not
-/// confirmed.
+/// fails if it is interrupted, if a record ran out of attempts and was dropped, or if a lock was lost
+/// or an outcome is not confirmed.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -287,9 +287,9 @@ async fn run(args: &WorkArgs, client: &Client, queue: &QueueConsumer) -> Result<
     let (mut left, mut result, mut tally) =
         (args.count.unwrap_or(u64::MAX), Ok(()), Tally::default());
     let mut unreachable = std::pin::pin!(unreachable(client));
-    let (mut is_idle, mut is_interrupted) = (false, false);
+    let (mut is_idle, mut signal) = (false, None);
     let mut idle_check = IdleCheck::new(client.admin(), &args.queue, &args.topics);
-    while result.is_ok() && !is_idle && !is_interrupted && (left > 0 || !running.is_empty()) {
+    while result.is_ok() && !is_idle && signal.is_none() && (left > 0 || !running.is_empty()) {
         tokio::select! {
             record = queue.next(), if left > 0 && running.len() < args.concurrency.into() => match record {
                 Ok(record) => {
@@ -308,7 +308,7 @@ async fn run(args: &WorkArgs, client: &Client, queue: &QueueConsumer) -> Result<
                 result = checked.map(|is_drained| is_idle = is_drained);
             }
             failure = &mut unreachable => result = Err(failure),
-            _ = signals.next() => is_interrupted = true,
+            name = signals.next() => signal = Some(name),
         }
     }
     let finish = async {
@@ -316,10 +316,12 @@ async fn run(args: &WorkArgs, client: &Client, queue: &QueueConsumer) -> Result<
             result = result.and(done.map(|done| tally.add(&done)));
         }
         result?;
-        match args.idle.is_some() || args.count.is_some() {
-            true => tally.result(),
-            false => Ok(()),
+        if args.idle.is_none() && args.count.is_none() {
+            return Ok(());
         }
+        tally.result()?;
+        // The last deliveries of --count may have finished after the signal.
+        (signal.filter(|_| left > 0)).map_or(Ok(()), |name| Err(Failure::interrupted(name)))
     };
     tokio::select! {
         result = finish => result,

@@ -28,6 +28,7 @@ mod gaps;
 mod group;
 mod harness;
 mod health;
+mod interrupts;
 mod journal;
 mod kafka_scripts;
 mod kill;
