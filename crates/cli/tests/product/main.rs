@@ -39,6 +39,7 @@ mod ports;
 mod produce;
 mod profile;
 mod queue;
+mod results;
 mod seccomp;
 mod server;
 mod tasks;
