@@ -2,6 +2,6 @@ apiVersion: v2
 name: timberline
 description: A cluster of Timberline brokers, one rack for each zone.
 type: application
-version: 0.2.1
-appVersion: "0.1.1"
+version: 0.2.2
+appVersion: "0.1.2"
 kubeVersion: ">=1.30.0-0"
