@@ -285,8 +285,8 @@ impl Transaction<'_> {
     /// The first failure, after which the transaction cannot commit.
     pub async fn flush(&self) -> Result<()> {
         let shared = self.producer.producer.shared();
-        let flushed = shared.flush().await?;
-        shared.failure().map_or_else(|| flushed.report(), Err)
+        let flushed = self.producer.producer.flush().await;
+        shared.failure().map_or(flushed, Err)
     }
 
     /// Adds the consumer's current positions to the transaction. If it commits, the group resumes

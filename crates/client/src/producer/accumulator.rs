@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::options::ProducerOptions;
 use crate::producer::accumulator::batch::ClosedBatch;
 use crate::producer::core::SlotId;
-use crate::producer::delivery::{Completion, Delivery};
+use crate::producer::delivery::{Completion, Delivery, Sender};
 use crate::producer::partitioner;
 
 /// The number of partitions that are compared when keyless records switch. This bounds the cost of
@@ -79,6 +79,8 @@ struct Accumulator {
 
 #[derive(Debug)]
 struct OpenBatch {
+    /// The clone that has appended the last record.
+    last_sender: Option<usize>,
     builder: BatchBuilder,
     completion: Arc<Completion>,
     reserved: usize,
@@ -96,6 +98,7 @@ pub(crate) struct Encodable<'a> {
     pub(crate) reserved: usize,
     /// The delivery timeout. All records in a batch have the same timeout.
     pub(crate) timeout: Duration,
+    pub(crate) sender: &'a Sender,
 }
 
 /// The result of an append. The `bool` is true if the driver must be notified.
@@ -229,6 +232,7 @@ impl Partition {
             headers,
             reserved,
             timeout,
+            sender,
         } = *record;
         let batch_bytes = batch_bytes
             .max(self.adaptive_batch_bytes.load(Ordering::Relaxed))
@@ -260,6 +264,7 @@ impl Partition {
             reserved: 0,
             begun: Instant::now(),
             timeout,
+            last_sender: None,
         });
         let index = open.builder.record_count() as u32;
         if let Err(error) = open.builder.append(timestamp_ms, key, value, headers) {
@@ -272,6 +277,9 @@ impl Partition {
             return Ok(Appended::Rejected(error, announce));
         }
         open.reserved += reserved;
+        if open.last_sender.replace(sender.id()) != Some(sender.id()) {
+            open.completion.add_sender(sender);
+        }
         let delivery = Delivery::new(open.completion.clone(), index, timestamp_ms);
         self.waiting_bytes.fetch_add(reserved, Ordering::Relaxed);
         announce |= first && accumulator.mark_notified();
@@ -372,6 +380,7 @@ mod tests {
             headers: &[],
             reserved: value.len(),
             timeout: Duration::from_secs(1),
+            sender: &Sender::default(),
         };
         let options = ProducerOptions::default();
         partition

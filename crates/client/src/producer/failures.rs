@@ -1,16 +1,17 @@
 //! Failed batches of which the application does not know yet.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use crate::error::Result;
-use crate::producer::delivery::Completion;
+use crate::producer::delivery::{Completion, Sender};
 
 /// The length at which the list is first pruned.
 const PRUNE_AT_MIN: usize = 16;
 
-/// The list is bounded by the number of deliveries that the application holds.
+/// The list is bounded by the number of deliveries and clones that the application holds.
 #[derive(Default)]
 pub(crate) struct Failures(Mutex<List>);
 
@@ -23,13 +24,17 @@ struct List {
 
 impl List {
     fn prune(&mut self) {
-        let mut has_unreadable = false;
+        let mut covered = HashSet::new();
         self.batches.retain(|batch| {
+            let audience = batch.audience();
+            if Arc::strong_count(batch) > 1 {
+                return !audience.is_empty();
+            }
             // Once no delivery or flush refers to a batch, only a later flush can report it. That
             // flush returns one error, so the oldest such batch stands for all.
-            let is_unreadable = Arc::strong_count(batch) == 1;
-            let mut is_covered = || is_unreadable && std::mem::replace(&mut has_unreadable, true);
-            !(batch.is_known() || is_covered())
+            let before = covered.len();
+            covered.extend(audience);
+            covered.len() > before
         });
         self.prune_at = self.batches.len() * 2;
     }
@@ -66,15 +71,17 @@ pub(crate) struct Flushed {
 }
 
 impl Flushed {
-    /// Returns the first failure, after which all count as known. The caller must not wait before it
+    /// Returns the first failure, after which this clone knows of all. The caller must not wait before it
     /// returns the result, or a cancellation would lose it.
-    pub(crate) fn report(self) -> Result<()> {
-        let earlier = self.earlier.iter().filter(|batch| !batch.is_known());
+    pub(crate) fn report(self, to: &Sender) -> Result<()> {
+        let is_addressed = |audience: Option<usize>| audience.is_none_or(|id| id == to.id());
+        let earlier = self.earlier.iter();
+        let earlier = earlier.filter(|batch| batch.audience().into_iter().any(is_addressed));
         let mut first = None;
         for batch in earlier.chain(&self.pending) {
             if let Some(error) = batch.failure() {
                 first.get_or_insert(error);
-                batch.set_reported();
+                batch.set_reported(to);
             }
         }
         first.cloned().map_or(Ok(()), Err)
@@ -112,13 +119,13 @@ mod tests {
         for delivery in fail(&failures, 1) {
             assert_eq!(delivery.try_result(), Some(Err(error(1))));
         }
-        assert_eq!(flush(&failures).report(), Ok(()));
+        assert_eq!(flush(&failures).report(&Sender::default()), Ok(()));
         let [first, _] = fail(&failures, 2);
         for _ in 0..2 {
             assert_eq!(first.try_result(), Some(Err(error(2))));
         }
-        assert_eq!(flush(&failures).report(), Err(error(2)));
-        assert_eq!(flush(&failures).report(), Ok(()));
+        assert_eq!(flush(&failures).report(&Sender::default()), Err(error(2)));
+        assert_eq!(flush(&failures).report(&Sender::default()), Ok(()));
     }
 
     #[test]
@@ -128,7 +135,27 @@ mod tests {
             drop(fail(&failures, number));
             assert!(failures.0.lock().batches.len() <= PRUNE_AT_MIN);
         }
-        assert_eq!(flush(&failures).report(), Err(error(0)));
+        assert_eq!(flush(&failures).report(&Sender::default()), Err(error(0)));
+        assert!(failures.unknown().is_empty());
+    }
+
+    #[test]
+    fn each_clone_learns_of_its_own_failures() {
+        let (failures, clones) = (Failures::default(), <[Sender; 3]>::default());
+        for number in 0..1000 {
+            let batch = Completion::new(0);
+            batch.add_sender(&clones[number / 500]);
+            failures.add(&batch);
+            batch.complete(Part::whole(1), Err(error(number)));
+        }
+        assert!(failures.unknown().len() <= 2);
+        for (clone, expected) in [(2, 0), (1, 500), (0, 0)] {
+            assert_eq!(
+                flush(&failures).report(&clones[clone]),
+                Err(error(expected))
+            );
+            assert_eq!(flush(&failures).report(&clones[clone]), Ok(()));
+        }
         assert!(failures.unknown().is_empty());
     }
 
@@ -141,7 +168,7 @@ mod tests {
         for number in 1..100 {
             drop(fail(&failures, number));
         }
-        assert_eq!(concurrent.report(), Err(error(0)));
-        assert_eq!(flush(&failures).report(), Err(error(1)));
+        assert_eq!(concurrent.report(&Sender::default()), Err(error(0)));
+        assert_eq!(flush(&failures).report(&Sender::default()), Err(error(1)));
     }
 }

@@ -41,9 +41,18 @@ use shared::Shared;
 /// Sends records. Clones share the buffer, connections and producer ID. If the last clone is
 /// dropped without [`close`](Self::close), buffered records are still delivered in the background
 /// as long as the runtime is running.
-#[derive(Clone)]
 pub struct Producer {
     handle: Arc<Handle>,
+    sender: delivery::Sender,
+}
+
+impl Clone for Producer {
+    fn clone(&self) -> Producer {
+        Producer {
+            handle: Arc::clone(&self.handle),
+            sender: delivery::Sender::default(),
+        }
+    }
 }
 
 /// Starts closing the producer when its last clone is dropped.
@@ -84,6 +93,7 @@ impl Producer {
                 shared,
                 delay_topics: Default::default(),
             }),
+            sender: delivery::Sender::default(),
         }
     }
 
@@ -112,7 +122,7 @@ impl Producer {
         if !shared.try_reserve(size)? {
             shared.reserve(size).await?;
         }
-        shared.append(&topic, &record, size)
+        shared.append(&topic, &record, size, &self.sender)
     }
 
     /// Like [`send`](Self::send), but does not wait. Fails if the buffer is full or the topic's
@@ -143,7 +153,7 @@ impl Producer {
         if !shared.try_reserve(size)? {
             return Err(Error::BufferFull);
         }
-        shared.append(&topic, &record, size)
+        shared.append(&topic, &record, size, &self.sender)
     }
 
     /// Loads a topic's metadata, so that the first record does not have to wait for it.
@@ -167,9 +177,10 @@ impl Producer {
     ///
     /// # Errors
     /// The first failure among the records sent before this call, by any clone. A failure is omitted
-    /// if the record's [`Delivery`] or an earlier `flush` had already reported it.
+    /// if the record's [`Delivery`] or an earlier `flush` had already reported it. For the clone
+    /// that sent the record, only its own `flush` counts, so give each task a clone.
     pub async fn flush(&self) -> Result<()> {
-        self.handle.shared.flush().await?.report()
+        self.handle.shared.flush().await?.report(&self.sender)
     }
 
     /// Stops accepting records on all clones, delivers buffered records within the delivery
@@ -186,7 +197,7 @@ impl Producer {
         shared.closed().await;
         // Other clones may have sent records during the flush.
         flushed.earlier = shared.failures.unknown();
-        flushed.report()
+        flushed.report(&self.sender)
     }
 
     /// Returns the size of the accepted records that have not yet been acknowledged or failed,

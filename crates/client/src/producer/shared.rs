@@ -18,7 +18,7 @@ use crate::metadata::TopicView;
 use crate::options::ProducerOptions;
 use crate::producer::accumulator::{Appended, Encodable, MAX_BATCH_BYTES, Partition, Topic};
 use crate::producer::core::{Epoch, SlotId};
-use crate::producer::delivery::{Completion, Delivery};
+use crate::producer::delivery::{Completion, Delivery, Sender};
 use crate::producer::failures::{Failures, Flushed};
 use crate::producer::record::ProducerRecord;
 
@@ -245,8 +245,9 @@ impl Shared {
         topic: &Topic,
         record: &ProducerRecord,
         size: usize,
+        sender: &Sender,
     ) -> Result<Delivery> {
-        let appended = self.append_reserved(topic, record, size);
+        let appended = self.append_reserved(topic, record, size, sender);
         if appended.is_err() {
             self.release(size);
         }
@@ -258,6 +259,7 @@ impl Shared {
         topic: &Topic,
         record: &ProducerRecord,
         size: usize,
+        sender: &Sender,
     ) -> Result<Delivery> {
         let header =
             |(key, value): &(String, Option<Bytes>)| Header::new(key.clone(), value.clone());
@@ -273,6 +275,7 @@ impl Shared {
             timeout: record
                 .delivery_timeout
                 .unwrap_or(self.options.delivery_timeout),
+            sender,
         };
         let partitions = topic.partitions.read();
         let count = partitions.len();

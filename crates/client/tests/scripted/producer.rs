@@ -684,6 +684,14 @@ async fn flush_reports_an_earlier_failure_unless_it_was_read() {
     );
     assert_eq!(with_timeout(producer.flush()).await, Ok(()));
 
+    // Another task's flush hides nothing from the one that sent the record.
+    let task = producer.clone();
+    drop(failed(&task).await);
+    for clone in [&producer, &task] {
+        assert!(with_timeout(clone.flush()).await.is_err());
+        assert_eq!(with_timeout(clone.flush()).await, Ok(()));
+    }
+
     let _unread = failed(&producer.clone()).await;
     assert!(with_timeout(producer.close()).await.is_err());
 }
