@@ -87,10 +87,11 @@ pub(super) async fn run(
     // Flush the records read so far, even after a failure.
     let flushed = member.printer.end();
     let is_printed = outcome.is_ok() && flushed.is_ok();
-    // Leave even if the output is closed, so that partitions are reassigned immediately.
-    let left = member.leave(is_printed).await;
+    // Leaving would discard a signal that has closed the output.
     let outcome = outcome.and_then(|end| end.and_flushed(flushed));
-    match (args.conclude(outcome, &mut signals).await, left) {
+    let concluded = args.conclude(outcome, member.signals).await;
+    // Leave even if the output is closed, so that partitions are reassigned immediately.
+    match (concluded, member.leave(is_printed).await) {
         (Err(failure), Err(left)) if !failure.is_closed_output() => {
             Err(failure.also(&format!("In addition, {}.", left.cause())))
         }

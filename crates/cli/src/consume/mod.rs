@@ -350,6 +350,7 @@ pub(crate) async fn run(mut args: ConsumeArgs) -> Result<(), Failure> {
         received_at: Instant::now(),
         ends: HashMap::new(),
         begun: HashSet::new(),
+        has_gap: false,
         unfinished: HashMap::new(),
         remaining: args.count.unwrap_or(u64::MAX),
         printer: Printer::new(&args, &client).await?,
@@ -378,6 +379,8 @@ struct Reading<'a> {
     ends: HashMap<TopicPartition, i64>,
     /// Partitions from which records have been read.
     begun: HashSet<TopicPartition>,
+    /// Whether records were deleted after earlier ones of their partition had been read.
+    has_gap: bool,
     /// With --committed: the partition and producer of each partly printed transaction, and an
     /// offset below which it has ended. Compaction may have removed its marker.
     unfinished: HashMap<(TopicPartition, i64), i64>,
@@ -435,7 +438,12 @@ impl Reading<'_> {
                 Err(error) => self.skip_unreadable(error).await?,
             }
         }
-        Ok(End::Complete)
+        match self.has_gap {
+            true => Err(Failure::failed(
+                "the output is incomplete, because records were deleted before they were read",
+            )),
+            false => Ok(End::Complete),
+        }
     }
 
     async fn wait(&mut self) -> Result<Event, Failure> {
@@ -555,6 +563,7 @@ impl Reading<'_> {
             // A log start offset that advances before the first batch needs no warning.
             if self.begun.contains(&at) {
                 warn_of_deletion(&at, *offset, *log_start);
+                self.has_gap = true;
             }
             return self.resume_at(&at, *log_start).await;
         }

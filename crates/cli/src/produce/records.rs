@@ -21,6 +21,8 @@ pub(super) struct Records {
     last: u64,
     /// Whether the last line may have completed a record.
     may_end: bool,
+    /// Whether the last bracket between records has opened an array.
+    is_in_array: bool,
 }
 
 /// A record and its position in the input.
@@ -75,15 +77,18 @@ impl Records {
         }
     }
 
-    /// Checks that no partial record remains at the end of the input.
+    /// Checks that the input does not end inside a record or an array.
     pub(super) fn finish(&self) -> Result<(), Failure> {
-        match self.rest.is_empty() {
-            true => Ok(()),
-            false => Err(bad_line(
-                self.first,
-                self.first,
-                "the input ends in the middle of this record",
-            )),
+        if !self.rest.is_empty() {
+            let reason = "the input ends in the middle of this record";
+            return Err(bad_line(self.first, self.first, reason));
+        }
+        match self.is_in_array {
+            false => Ok(()),
+            true => {
+                let reason = "the input is incomplete: it ends before the array's closing `]`";
+                Err(bad_line(self.last, self.last + 1, reason))
+            }
         }
     }
 
@@ -98,6 +103,9 @@ impl Records {
     fn skip_between(&mut self) {
         let is_between = |byte: &&u8| byte.is_ascii_whitespace() || b",[]".contains(byte);
         let bytes = self.rest.iter().take_while(is_between).count();
+        if let Some(at) = memchr::memrchr2(b'[', b']', &self.rest[..bytes]) {
+            self.is_in_array = self.rest[at] == b'[';
+        }
         self.skip(bytes);
     }
 
@@ -168,6 +176,16 @@ mod tests {
             ),
             ("{\n\"vlaue\":\"a\"}", 0, "line 2"),
             ("{\"value\":\"a\"}\n{\"value\":", 1, "line 2"),
+            (
+                "[\n{\"value\":\"a\"},",
+                1,
+                "line 2: the input is incomplete",
+            ),
+            (
+                "[]\n[{\"value\":\"]\"}",
+                1,
+                "line 2: the input is incomplete",
+            ),
             ("# exported\n{\"value\":\"a\"}", 0, "line 1"),
         ] {
             let (found, ended) = read(text);

@@ -184,6 +184,16 @@ fn a_group_member_fails_if_its_last_commit_is_lost() {
 }
 
 #[test]
+fn an_export_fails_if_its_records_are_deleted_meanwhile() {
+    let line = "x".repeat(10_000) + "\n";
+    let broker = with_records(Broker::start(), &line.repeat(8_000));
+    // The export blocks on its output, and buffers only a part of the topic.
+    let child = start_printing(broker.command(words("consume t --from beginning --until-end")));
+    broker.run(&words("topic trim t --before 7999 --yes")).ok();
+    finish(child).fails(1, &["the output is incomplete"]);
+}
+
+#[test]
 fn an_existing_group_skips_no_retained_record() {
     let broker = with_records(Broker::start(), "old\n");
     let job = || broker.run(&words("consume t -g report --from end --until-end"));
