@@ -82,9 +82,9 @@ impl DeletionWatch {
                 .records
                 .as_ref()
                 .and_then(|records| BatchHeader::decode(records.0.first()?).ok());
-            if is_resumed && let Some(first) = first {
-                *since = (*since)
-                    .min(UNIX_EPOCH + Duration::from_millis(first.max_timestamp.max(0) as u64));
+            let first_ms = first.and_then(|first| u64::try_from(first.max_timestamp).ok());
+            if is_resumed && let Some(first_ms) = first_ms {
+                *since = (*since).min(UNIX_EPOCH + Duration::from_millis(first_ms));
             }
             if !is_resumed && positions.source >= goal {
                 (*since, self.goal) = (

@@ -2,7 +2,8 @@
 //!
 //! As in Kafka, age counts from the newest record timestamp. That timestamp is capped at the time
 //! of the last append, so a producer with a fast clock cannot prevent deletion. Records with old
-//! timestamps are retained for [`MIN_RETENTION_MS`], so that they can still be read.
+//! timestamps are retained for [`MIN_RETENTION_MS`], so that they can still be read. If no record has
+//! a timestamp, which Kafka's clients mark with -1, age counts from the last append.
 //!
 //! If a clock error puts the last append in the future, age counts from when that was first
 //! observed.
@@ -17,7 +18,13 @@ const MIN_RETENTION_MS: u64 = 3_600_000;
 
 /// Whether records with the given largest timestamp and last append time have expired.
 pub fn is_expired(ages: &Ages, retention_ms: u64, max_timestamp: i64, appended_ms: i64) -> bool {
-    ages.is_over(max_timestamp.min(appended_ms), retention_ms)
+    let newest_ms = match max_timestamp {
+        // There are no records.
+        i64::MIN => i64::MIN,
+        timestamp if timestamp < 0 => appended_ms,
+        timestamp => timestamp.min(appended_ms),
+    };
+    ages.is_over(newest_ms, retention_ms)
         && ages.is_over(appended_ms, retention_ms.min(MIN_RETENTION_MS))
 }
 

@@ -106,6 +106,7 @@ fn age_uses_record_timestamps_capped_at_append_time() {
         ("written now", DAY, DAY, 2 * DAY),
         ("filled in afterwards", DAY, 9 * DAY, 9 * DAY + HOUR),
         ("a producer years ahead", 9_000 * DAY, DAY, 2 * DAY),
+        ("no timestamp", -1, 9 * DAY, 10 * DAY),
     ];
     for (case, own, appended, until) in cases {
         let disk = FaultDisk::new(43);
@@ -141,15 +142,20 @@ fn age_uses_record_timestamps_capped_at_append_time() {
 
 #[test]
 fn segment_age_is_loaded_from_the_footer_after_restart() {
+    check_age_after_restart(1, 9 * DAY + HOUR);
+    check_age_after_restart(-1, 10 * DAY);
+}
+
+fn check_age_after_restart(timestamp: i64, kept_until: i64) {
     let disk = FaultDisk::new(44);
     let opened = open(&disk);
     let log = hourly(&opened.store);
-    log.append_batch(1, &batch(&["filled in"], 1, None), 9 * DAY)
+    log.append_batch(1, &batch(&["filled in"], timestamp, None), 9 * DAY)
         .unwrap();
     commit_all(&opened.store, &log);
     log.maybe_roll(&Ages::at(20 * DAY)).unwrap();
-    let value = batch(&["new"], 9 * DAY, None);
-    log.append_batch(1, &value, 9 * DAY).unwrap();
+    let value = batch(&["new"], 11 * DAY, None);
+    log.append_batch(1, &value, 11 * DAY).unwrap();
     commit_all(&opened.store, &log);
     seal_all(&opened.store);
     opened.store.close().unwrap();
@@ -161,7 +167,8 @@ fn segment_age_is_loaded_from_the_footer_after_restart() {
     let ages = Ages::at(9 * DAY + HOUR + 1);
     assert_eq!(log.retention_target(&ages), None, "not known yet");
     opened.store.read_next_age();
-    assert_eq!(log.retention_target(&ages), Some(1));
+    assert_eq!(log.retention_target(&Ages::at(kept_until)), None);
+    assert_eq!(log.retention_target(&Ages::at(kept_until + 1)), Some(1));
 }
 
 #[test]
