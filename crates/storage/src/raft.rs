@@ -221,6 +221,7 @@ impl RaftLog {
         records.publish(parts.committed.next_offset, parts.producers.committed());
         records.withhold_below(parts.compaction.withheld_below());
         records.set_proposed_start(proposed_start(&parts.entries));
+        let durable_index = Arc::clone(&records.durable_index);
         let log = RaftLog {
             spec,
             shared: shared.clone(),
@@ -234,37 +235,40 @@ impl RaftLog {
             staging: AtomicBool::new(false),
             trimmed_damage: Default::default(),
             space: space::LogSpace::default(),
-            state: SummarizedState::new(LogState {
-                hard: parts.hard,
-                unsynced: Unsynced {
-                    commit_durable: parts.hard.commit,
-                    create_pending: parts.create_pending,
-                    durable: parts.tail.index,
-                    ..Unsynced::default()
+            state: SummarizedState::new(
+                durable_index,
+                LogState {
+                    hard: parts.hard,
+                    unsynced: Unsynced {
+                        commit_durable: parts.hard.commit,
+                        create_pending: parts.create_pending,
+                        durable: parts.tail.index,
+                        ..Unsynced::default()
+                    },
+                    seals: Seals::default(),
+                    tail: parts.tail,
+                    tail_closed: parts.tail_closed,
+                    closed_at_start: parts.may_reopen,
+                    entries: parts.entries,
+
+                    committed: parts.committed,
+                    producers: parts.producers,
+
+                    terms: parts.terms,
+                    memberships: parts.memberships,
+                    unverified: parts.unverified,
+                    dead: parts.dead,
+                    superseded_before: 0,
+
+                    is_deletion_deferred: false,
+                    pins: Pins::default(),
+                    ages: Ages::at(i64::MAX),
+                    active_since_ms: since,
+                    broken: parts.broken,
+                    refilling: false,
+                    removed: false,
                 },
-                seals: Seals::default(),
-                tail: parts.tail,
-                tail_closed: parts.tail_closed,
-                closed_at_start: parts.may_reopen,
-                entries: parts.entries,
-
-                committed: parts.committed,
-                producers: parts.producers,
-
-                terms: parts.terms,
-                memberships: parts.memberships,
-                unverified: parts.unverified,
-                dead: parts.dead,
-                superseded_before: 0,
-
-                is_deletion_deferred: false,
-                pins: Pins::default(),
-                ages: Ages::at(i64::MAX),
-                active_since_ms: since,
-                broken: parts.broken,
-                refilling: false,
-                removed: false,
-            }),
+            ),
         };
         log.change_tier(|tier| *tier = parts.tier);
         log

@@ -10,7 +10,7 @@ pub(crate) mod export;
 pub(crate) mod read;
 pub(crate) mod time;
 
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use timberline_runtime::PastBug;
@@ -43,6 +43,8 @@ pub struct Records {
     withheld_below: AtomicI64,
     /// The highest log start offset in the log's entries, committed or not.
     proposed_start: AtomicI64,
+    /// The last entry that survives a crash of this broker. A majority may have committed later ones.
+    pub(crate) durable_index: Arc<AtomicU64>,
     /// See [`crate::RaftLog::removable_below`].
     pub(crate) removable_below: AtomicI64,
     /// See [`crate::RaftLog::retention_hold`].
@@ -59,6 +61,7 @@ impl Records {
             last_abort: AtomicI64::new(-1),
             withheld_below: AtomicI64::new(0),
             proposed_start: AtomicI64::new(0),
+            durable_index: Arc::default(),
             removable_below: AtomicI64::new(0),
             retention_holds: Mutex::default(),
         }

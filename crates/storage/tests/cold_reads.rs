@@ -408,3 +408,23 @@ fn a_segment_is_not_pooled_while_a_socket_has_its_pages() {
     client.read_to_end(&mut received).unwrap();
     assert!(received == sent && !sent.is_empty());
 }
+
+/// Recovery may drop such a batch and write a footer in its place, while a socket still has its pages.
+#[test]
+fn a_committed_batch_is_copied_until_it_is_durable() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(&open(dir.path()), 64 * MIB);
+    let store = open(dir.path());
+    let log = store.log(ReplicaId(1)).unwrap();
+    log.append_batch(1, &batch(), 1).unwrap();
+    log.commit_to(log.last_index());
+    let is_sent_from_file = |offset| {
+        let records = log.records();
+        let batches = records.read_blocking(&mut records.cursor(offset), 1);
+        FileRange::of(&batches.unwrap()[0]).is_some()
+    };
+    assert!(log.durable_index() < log.last_index());
+    assert!(is_sent_from_file(BATCHES - 1) && !is_sent_from_file(BATCHES));
+    store.close().unwrap();
+    assert!(is_sent_from_file(BATCHES));
+}

@@ -5,6 +5,8 @@
 //! whenever the state lock is released.
 
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use timberline_runtime::sync::{Mutex, MutexGuard};
 
@@ -60,11 +62,15 @@ impl StateSummary {
 pub(crate) struct SummarizedState {
     state: Mutex<LogState>,
     summary: Mutex<StateSummary>,
+    /// Shared with readers, who take no lock.
+    durable_index: Arc<AtomicU64>,
 }
 
 impl SummarizedState {
-    pub(super) fn new(state: LogState) -> SummarizedState {
+    pub(super) fn new(durable_index: Arc<AtomicU64>, state: LogState) -> SummarizedState {
+        durable_index.store(state.unsynced.durable, Ordering::Release);
         SummarizedState {
+            durable_index,
             summary: Mutex::new(StateSummary::of(&state)),
             state: Mutex::new(state),
         }
@@ -74,7 +80,7 @@ impl SummarizedState {
     pub(crate) fn lock(&self) -> StateGuard<'_> {
         StateGuard {
             state: self.state.lock(),
-            summary: &self.summary,
+            owner: self,
             changed: false,
         }
     }
@@ -92,7 +98,7 @@ impl SummarizedState {
 /// A lock on the state that updates the summary when dropped.
 pub(crate) struct StateGuard<'a> {
     state: MutexGuard<'a, LogState>,
-    summary: &'a Mutex<StateSummary>,
+    owner: &'a SummarizedState,
     changed: bool,
 }
 
@@ -114,7 +120,9 @@ impl DerefMut for StateGuard<'_> {
 impl Drop for StateGuard<'_> {
     fn drop(&mut self) {
         if self.changed {
-            *self.summary.lock() = StateSummary::of(&self.state);
+            let (owner, durable) = (self.owner, self.state.unsynced.durable);
+            owner.durable_index.store(durable, Ordering::Release);
+            *owner.summary.lock() = StateSummary::of(&self.state);
         }
     }
 }

@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use crate::bugs::Bug;
+use crate::disk::FileRange;
 use crate::error::{Error, Result};
 use crate::files::segment::{DamagedRange, Segment, WINDOW_BYTES_MAX};
 use crate::format::file_header::FIRST_FRAME;
@@ -345,7 +346,14 @@ impl Records {
                     }
                 }
                 let from = (pos - window_at) as usize + FRAME_HEADER_LEN;
-                batches.push(window.slice(from..from + len));
+                let mut batch = window.slice(from..from + len);
+                // A socket outlives the process, and recovery may overwrite what is not durable.
+                if header.index > self.durable_index.load(Ordering::Acquire)
+                    && FileRange::of(&batch).is_some()
+                {
+                    batch = Bytes::copy_from_slice(&batch);
+                }
+                batches.push(batch);
                 *remaining_bytes = remaining_bytes.saturating_sub(len);
                 cursor.offset = header.next_offset();
             }

@@ -43,8 +43,8 @@ pub struct FileRange<'a> {
 }
 
 impl<'a> FileRange<'a> {
-    /// Returns `None` if the slice should be copied. It must not hold uncommitted entries, which may
-    /// be overwritten.
+    /// Returns `None` if the slice should be copied. It must hold only entries that are committed and
+    /// durable on this broker, because others may be overwritten.
     pub fn of(bytes: &'a [u8]) -> Option<FileRange<'a>> {
         if bytes.len() < BYTES_MIN {
             return None;
