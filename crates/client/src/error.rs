@@ -262,6 +262,14 @@ impl Error {
         }
     }
 
+    /// Whether the client's login or permissions do not suffice.
+    pub(crate) fn is_access_denied(&self) -> bool {
+        matches!(
+            self.reason(),
+            Some(Reason::Unauthenticated | Reason::PermissionDenied)
+        )
+    }
+
     /// Whether the same call may succeed later, unchanged. For a record whose outcome is unknown,
     /// sending it again may write it twice.
     pub fn is_retriable(&self) -> bool {

@@ -530,6 +530,15 @@ impl Core {
         }
     }
 
+    /// Ends the membership, because the coordinator no longer lets this client commit.
+    pub(crate) fn on_access_denied(&mut self, error: Error) {
+        if self.is_joined() {
+            self.actions.push_back(Action::Disconnect);
+            self.reset_stream_state();
+            self.end(error);
+        }
+    }
+
     fn end(&mut self, error: Error) {
         self.lose(error.clone());
         self.phase = Phase::Ended;

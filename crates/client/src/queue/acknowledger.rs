@@ -104,6 +104,15 @@ async fn send(shared: Arc<Shared>, address: Arc<str>, mut batch: Vec<Pending>) {
             }
             true => client.call("Acknowledge", call).await,
         };
+        match &response {
+            // After a password change, only the connections that have logged in still work.
+            Err(error) if error.is_access_denied() && !is_repeated => {
+                is_repeated = true;
+                continue;
+            }
+            Err(error) if error.is_access_denied() => shared.fail(error.clone()),
+            _ => {}
+        }
         let may_repeat = Instant::now() < deadline;
         for (index, pending) in std::mem::take(&mut batch).into_iter().enumerate() {
             match result_at(&response, index) {

@@ -149,7 +149,9 @@ impl Shared {
         let mut waiter = None;
         loop {
             let arrived = self.arrived.notified();
-            {
+            let failure = self.failure.lock().clone();
+            // Without access, the buffered records could not be acknowledged.
+            if !failure.as_ref().is_some_and(Error::is_access_denied) {
                 let mut buffer = self.buffer.lock();
                 if let Some(received) = buffer.pop_front() {
                     // Once the buffer is empty, other waiting calls need credit, but not this one.
@@ -158,8 +160,8 @@ impl Shared {
                     return Ok(received);
                 }
             }
-            if let Some(error) = &*self.failure.lock() {
-                return Err(error.clone());
+            if let Some(error) = failure {
+                return Err(error);
             }
             waiter.get_or_insert_with(|| {
                 self.waiting.send_modify(|count| *count += 1);

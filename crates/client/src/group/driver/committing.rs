@@ -133,6 +133,9 @@ impl Driver {
             Err(error) => {
                 tracing::debug!(%error, "a commit failed");
                 self.commits.on_failure(Instant::now(), &error);
+                if error.is_access_denied() {
+                    self.core.on_access_denied(error);
+                }
             }
         }
     }

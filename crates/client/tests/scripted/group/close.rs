@@ -37,26 +37,38 @@ async fn close(consumer: GroupConsumer) -> Result<(), Option<Reason>> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rejected_commit_is_reported_once() {
-    const DENIED: Reason = Reason::PermissionDenied;
+    const REFUSED: Reason = Reason::InvalidArgument;
     let (broker, consumer) = after_three_records(without_periodic_commits()).await;
-    reject_next_commit(&broker, DENIED);
-    assert_eq!(close(consumer).await, Err(Some(DENIED)));
+    reject_next_commit(&broker, REFUSED);
+    assert_eq!(close(consumer).await, Err(Some(REFUSED)));
 
     let (broker, mut consumer) = after_three_records(options().auto_commit(None)).await;
-    reject_next_commit(&broker, DENIED);
+    reject_next_commit(&broker, REFUSED);
     drop(consumer.commit_async());
-    assert_eq!(close(consumer).await, Err(Some(DENIED)));
+    assert_eq!(close(consumer).await, Err(Some(REFUSED)));
 
     let (broker, mut consumer) = after_three_records(options().auto_commit(None)).await;
-    reject_next_commit(&broker, DENIED);
+    reject_next_commit(&broker, REFUSED);
     assert!(with_timeout(consumer.commit()).await.is_err());
     assert_eq!(close(consumer).await, Ok(()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_may_no_longer_commit_stops() {
+    for reason in [Reason::Unauthenticated, Reason::PermissionDenied] {
+        let (broker, mut consumer) = after_three_records(options().auto_commit(None)).await;
+        reject_next_commit(&broker, reason);
+        drop(consumer.commit_async());
+        let stopped = with_timeout(consumer.recv()).await.unwrap_err();
+        assert_eq!(stopped.reason(), Some(reason));
+        assert_eq!(close(consumer).await, Ok(()));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_later_commit_makes_up_for_a_rejected_one() {
     let (broker, mut consumer) = after_three_records(options().auto_commit(None)).await;
-    reject_next_commit(&broker, Reason::PermissionDenied);
+    reject_next_commit(&broker, Reason::InvalidArgument);
     drop(consumer.commit_async());
     broker
         .state
