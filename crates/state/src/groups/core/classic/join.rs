@@ -1,5 +1,6 @@
 //! Admits members and decides whether a join requires a rebalance.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::api::{Join, MemberIdentity, Reply};
@@ -11,6 +12,8 @@ use crate::groups::core::group::Group;
 use crate::groups::core::membership::{check_id, check_range, check_text, member_limit_error};
 use crate::groups::error::Error;
 use crate::groups::limits::{PROTOCOLS_MAX, REBALANCE_MS, SESSION_MS};
+use crate::groups::parts::{PartitionSet, Tp};
+use crate::groups::topics::Topics;
 
 fn check(join: &Join) -> Result<(), Error> {
     if let Some(instance) = &join.member.instance {
@@ -24,6 +27,11 @@ fn check(join: &Join) -> Result<(), Error> {
         return Err(Error::OtherProtocol);
     }
     Ok(())
+}
+
+/// Some clients list their topics in a random order.
+fn are_same_topics(one: &[Arc<str>], other: &[Arc<str>]) -> bool {
+    BTreeSet::from_iter(one) == BTreeSet::from_iter(other)
 }
 
 impl Group {
@@ -107,7 +115,7 @@ impl Group {
             return Err(Error::Fenced("it left"));
         };
         let same = member.protocols == join.protocols;
-        let change = match member.topics == join.topics {
+        let change = match are_same_topics(&member.topics, &join.topics) {
             true => Change::Rejoined,
             false => Change::Resubscribed,
         };
@@ -157,7 +165,7 @@ impl Group {
         }
         (member.joining, member.syncing) = (None, None);
         // Ignore the owned partitions and generation in the metadata.
-        let same = member.topics == join.topics && member.names().eq(join.names());
+        let same = are_same_topics(&member.topics, &join.topics) && member.names().eq(join.names());
         member.update(&join, context.now.mono_ms);
         member.instance.clone_from(&join.member.instance);
         let may_skip = join.may_skip;
@@ -172,7 +180,8 @@ impl Group {
         self.report_classic(&id, Change::Joined, context);
         let stays = same
             && self.classic.phase == Phase::Stable
-            && (!led || may_skip)
+            // A leader that cannot skip the assignment gets no members, so it would miss new partitions.
+            && (!led || may_skip || self.classic.assigns_all_partitions(context.topics))
             && self.classic.check_size(&[]).is_ok();
         if !stays && let Some(member) = self.classic.members.get_mut(&id) {
             member.joining = Some((call, may_skip));
@@ -180,7 +189,16 @@ impl Group {
         match stays {
             true => {
                 self.persist_generation(context);
-                let joined = self.classic.joined(&id, led);
+                let mut joined = self.classic.joined(&id, led && may_skip);
+                // As in Kafka, such a leader is told its previous ID, so that it assigns nothing.
+                if let Reply::Joined {
+                    leader, members, ..
+                } = &mut joined
+                    && led
+                    && !may_skip
+                {
+                    (*leader, *members) = (Arc::clone(old), Vec::new());
+                }
                 context.out.respond(call, GroupResponse::Classic(joined));
             }
             false => self.prepare_rebalance(context),
@@ -220,6 +238,20 @@ impl Group {
 }
 
 impl Classic {
+    /// Whether every partition of the subscribed topics has an owner.
+    fn assigns_all_partitions(&self, topics: &Topics) -> bool {
+        let (mut held, mut names) = (PartitionSet::default(), BTreeSet::new());
+        for member in self.members.values() {
+            held.add(&member.held);
+            names.extend(&member.topics);
+        }
+        let mut subscribed = names.into_iter().filter_map(|name| topics.named(name));
+        subscribed.all(|topic| {
+            let (count, topic) = (topic.partitions() as u32, topic.id);
+            (0..count).all(|partition| held.contains(Tp { topic, partition }))
+        })
+    }
+
     /// Requires a common protocol type and at least one common protocol.
     fn check_protocols(&self, join: &Join) -> Result<(), Error> {
         let mut others = self.members.iter().filter(|(id, member)| {
@@ -257,7 +289,7 @@ impl Member {
             protocols: Vec::new(),
             topics: Vec::new(),
             assignment: bytes::Bytes::new(),
-            held: crate::groups::parts::PartitionSet::default(),
+            held: PartitionSet::default(),
             last_contact_ms: 0,
             joining: Some((call, join.may_skip)),
             syncing: None,

@@ -361,6 +361,30 @@ fn static_member_restart_causes_no_rebalance() {
 }
 
 #[test]
+fn an_older_static_leader_restarts_without_a_rebalance_unless_partitions_lack_an_owner() {
+    for (partitions, generation) in [(&[0, 1, 2, 3, 4, 5][..], 1), (&[0, 1, 2], 2)] {
+        let mut world = world();
+        let request = |id, topics: [&str; 2]| Join {
+            topics: topics.map(Arc::from).into(),
+            may_skip: false,
+            ..join_request("", id, Some("one"))
+        };
+        let first = world.classic_join(request("a-1", ["t", "u"]));
+        world.pass(600);
+        assert_eq!(joined(world.reply(first)).0, 1);
+        let synced = world.sync("a-1", 1, &[("a-1", partitions)]);
+        assignment(world.reply(synced));
+        let again = world.classic_join(request("a-2", ["u", "t"]));
+        let (leader, members) = match generation {
+            1 => ("a-1", 0),
+            _ => ("a-2", 1),
+        };
+        let expected = (generation, leader.to_owned(), members, false);
+        assert_eq!(joined(world.reply(again)), expected);
+    }
+}
+
+#[test]
 fn members_without_a_common_protocol_are_rejected() {
     let mut world = world();
     pair(&mut world);
