@@ -4,7 +4,11 @@ use timberline_proto::v1::{ConfigEntry, ConfigSource};
 use timberline_state::groups::limits::{REBALANCE_MS, heartbeat_ms};
 use timberline_state::queues::settings::{CONSUMER_KEYS, CONSUMER_SESSION};
 
+use crate::config::GroupsSection;
 use crate::kafka::Client;
+
+/// Java's consumer waits 30 s for a coordinator that hangs, before it looks for the next one.
+const KAFKA_SESSION_MS: i64 = 45_000;
 
 /// The session timeout for a member that joins now, in ms.
 pub(super) fn session_ms(client: &Client, group: &str) -> i64 {
@@ -17,15 +21,26 @@ pub(super) fn session_ms(client: &Client, group: &str) -> i64 {
     }
 }
 
+/// `groups.session_timeout` if the operator has changed it, and otherwise Kafka's default.
 fn default_session_ms(client: &Client) -> i64 {
-    client.session.config().groups.session_timeout.0 as i64
+    match client.session.config().groups.session_timeout {
+        timeout if timeout == GroupsSection::default().session_timeout => KAFKA_SESSION_MS,
+        timeout => timeout.0 as i64,
+    }
+}
+
+/// The longer session of Kafka's clients must not slow down their rebalances.
+fn default_interval_ms(client: &Client) -> i64 {
+    heartbeat_ms(client.session.config().groups.session_timeout.0 as i64)
 }
 
 /// The heartbeat interval of a member with this session timeout, in ms.
 pub(super) fn interval_ms(client: &Client, group: &str, session_ms: i64) -> i64 {
-    match client.session.queue_settings(group).consumer_heartbeat_ms {
-        Some(heartbeat) => i64::from(heartbeat).min(session_ms / 2),
-        None => heartbeat_ms(session_ms),
+    let settings = client.session.queue_settings(group);
+    match (settings.consumer_heartbeat_ms, settings.consumer_session_ms) {
+        (Some(heartbeat), _) => i64::from(heartbeat).min(session_ms / 2),
+        (None, Some(_)) => heartbeat_ms(session_ms),
+        (None, None) => heartbeat_ms(session_ms).min(default_interval_ms(client)),
     }
 }
 
@@ -50,8 +65,8 @@ pub(in crate::kafka) fn entries(client: &Client, group: &str) -> Vec<ConfigEntry
             CONSUMER_SESSION => (settings.consumer_session_ms, session, default),
             _ => (
                 settings.consumer_heartbeat_ms,
-                heartbeat_ms(session),
-                heartbeat_ms(default),
+                interval_ms(client, group, session),
+                default_interval_ms(client),
             ),
         };
         ConfigEntry {
