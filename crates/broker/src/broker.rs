@@ -168,7 +168,6 @@ impl Broker {
             .with_write_timeout(HTTP_WRITE_TIMEOUT);
         let waiting = WaitingStart::new(&lifecycle, config.access.mode);
         let http = http::serve(&http_slot, &config.access, &waiting, http_listener);
-        let me = config.broker.id;
         let start = Start {
             own_host,
             grpc_address: own_host.advertised(&listen.grpc_advertise, grpc_addr),
@@ -185,7 +184,7 @@ impl Broker {
         let started = tokio::select! {
             started = Box::pin(RunningNode::start(start)) => started,
             never = Box::pin(grpc::reject_while_waiting(waiting.clone(), &grpc_listener)) => match never {},
-            never = Box::pin(kafka::reject_while_waiting(waiting, &kafka, me)) => match never {},
+            never = Box::pin(kafka::reject_while_waiting(waiting, &kafka)) => match never {},
             never = host::watch_threads(Arc::clone(&lifecycle), None) => match never {},
         };
         let running = match started {

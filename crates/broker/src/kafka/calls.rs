@@ -273,12 +273,6 @@ fn count_connection(client: &Client, head: &Head, message: &Bytes) -> CountedCon
     })
 }
 
-/// Whether the API version is supported. Does not cover `Produce` and `ApiVersions`.
-pub(super) fn is_served(head: &Head) -> bool {
-    let served = SERVED.iter().find(|(api, ..)| api.key == head.key);
-    served.is_some_and(|(_, from, to)| (*from..=*to).contains(&head.version))
-}
-
 /// Builds the ApiVersions response. A request that is too new gets a version 0 error, and the
 /// client retries.
 pub(super) fn versions(head: &Head, features: Features) -> Vec<Bytes> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use timberline_broker::config::Maybe;
-use timberline_kafka::messages::create_topics;
+use timberline_kafka::messages::metadata;
 use timberline_proto::v1::admin_service_client::AdminServiceClient;
 use timberline_proto::v1::*;
 use timberline_test_cluster::*;
@@ -93,19 +93,9 @@ async fn a_waiting_broker_rejects_calls_immediately() {
         "{response}"
     );
     let mut client = crate::kafka::Client::connect(kafka.parse().unwrap()).await;
-    let topic = create_topics::CreatableTopic {
-        name: "t".to_owned(),
-        num_partitions: 1,
-        replication_factor: 1,
-        ..Default::default()
-    };
-    let request = create_topics::Request {
-        topics: vec![topic],
-        ..Default::default()
-    };
-    let made = client.call(&request, 7).await;
-    let message = made.topics[0].error_message.clone().unwrap_or_default();
-    assert!(message.contains(&missing), "{made:?}");
+    // A response would keep the client from trying its other bootstrap addresses.
+    client.send(&metadata::Request::default(), 9).await;
+    assert_eq!(client.frame().await, None);
     // The errors stop once the other seed starts.
     cluster.at_mut(2).start().await.unwrap();
     let waits = waiting.await.unwrap();
