@@ -7,24 +7,24 @@ use super::Client;
 
 const MIRROR_CLIENT_ID: &str = "timberline-mirror";
 const SCRIPT_CLIENT_ID: &str = "timberline-script";
-/// The libraries whose patterns skip internal topics. Most admin tools are built on them.
-const SKIPPING_INTERNAL: [&str; 2] = ["apache-kafka-java", "kgo"];
 /// kafka-go's writer finds a topic only in the full list, and only if it is not internal. It reports no
 /// name, but combines version 0 of ApiVersions with this version of Metadata.
 const KAFKA_GO_METADATA_VERSION: i16 = 8;
 
 /// What a connection's ApiVersions request reveals about its library.
 pub(super) enum Library {
-    SkipsInternalTopics,
+    Java,
+    FranzGo,
     UsesFirstApiVersions,
     Other,
 }
 
 impl Library {
     pub(super) fn of(api_versions_version: i16, software: &str) -> Library {
-        match api_versions_version {
-            0 => Library::UsesFirstApiVersions,
-            _ if SKIPPING_INTERNAL.contains(&software) => Library::SkipsInternalTopics,
+        match (api_versions_version, software) {
+            (0, _) => Library::UsesFirstApiVersions,
+            (_, "apache-kafka-java") => Library::Java,
+            (_, "kgo") => Library::FranzGo,
             _ => Library::Other,
         }
     }
@@ -42,8 +42,11 @@ impl Listing {
     pub(super) fn of(client: &Client, request: &Request, version: i16, wants_all: bool) -> Listing {
         match (client.name(), client.library.get()) {
             (MIRROR_CLIENT_ID, _) => Listing::Ordinary,
+            // These libraries' patterns skip internal topics, and most admin tools are built on them.
             // franz-go also matches its patterns against the topics to which it produces.
-            (SCRIPT_CLIENT_ID, _) | (_, Some(Library::SkipsInternalTopics)) => Listing::Internal,
+            (SCRIPT_CLIENT_ID, _) | (_, Some(Library::Java | Library::FranzGo)) => {
+                Listing::Internal
+            }
             (_, Some(Library::UsesFirstApiVersions))
                 if version == KAFKA_GO_METADATA_VERSION && !request.allow_auto_topic_creation =>
             {

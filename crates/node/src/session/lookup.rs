@@ -118,6 +118,13 @@ impl Session {
         })
     }
 
+    /// Another broker that leads a partition, or did when this one last heard of it.
+    pub fn last_leader(&self, topic: Uuid, partition: i32) -> Option<i32> {
+        let topology = &self.node.topology;
+        let leader = topology.last_leader_of(topic, partition);
+        leader.filter(|leader| *leader != topology.me())
+    }
+
     /// The preferred read replica: another broker in the consumer's rack with an in-sync replica
     /// that is not damaged.
     pub fn preferred_read_replica(&self, topic: Uuid, partition: i32, rack: &str) -> Option<i32> {

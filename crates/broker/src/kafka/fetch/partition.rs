@@ -14,6 +14,7 @@ use timberline_proto::error::{ApiError, Reason};
 use uuid::Uuid;
 
 use super::gaps;
+use crate::kafka::listing::Library;
 use crate::kafka::{Client, error};
 
 /// The first version whose clients know `KAFKA_STORAGE_ERROR`.
@@ -33,6 +34,16 @@ pub(super) struct TopicPartition {
     pub(super) topic: String,
     pub(super) topic_id: Uuid,
     pub(super) partition: i32,
+}
+
+impl TopicPartition {
+    /// The topic's ID, which is nil for an unknown name.
+    fn resolve(&self, client: &Client) -> Uuid {
+        match self.topic_id.is_nil() {
+            true => client.session.topic_id(&self.topic).unwrap_or_default(),
+            false => self.topic_id,
+        }
+    }
 }
 
 /// What the client requests from a partition.
@@ -116,28 +127,39 @@ impl FetchPartition {
                 false => Isolation::Uncommitted,
             },
         };
-        let try_open = || {
-            let topic_id = match id.topic_id.is_nil() {
-                true => session.topic_id(&id.topic).unwrap_or_default(),
-                false => id.topic_id,
-            };
-            session.read(topic_id.as_bytes(), id.partition, reading)
-        };
+        let try_open = || session.read(id.resolve(client).as_bytes(), id.partition, reading);
         match retry.run(session, try_open).await {
             Ok(reader) => {
-                // Clients bring a follower's OFFSET_OUT_OF_RANGE back to the leader, and reset their
-                // position only if the leader repeats it.
-                let ends = reader.ends();
-                let is_in_range = (ends.log_start..=ends.high_watermark).contains(&reading.offset);
-                if reader.leads() && is_in_range {
-                    self.pending.preferred_replica =
-                        session.preferred_read_replica(reader.topic(), id.partition, rack);
-                }
                 self.reader = Some(reader);
+                self.redirect_to_rack(client, rack);
                 self.check_leader_epoch();
             }
             Err(error) => self.fail(error),
         }
+    }
+
+    /// On the leader, names an in-sync replica in the client's rack. Returns whether there is one.
+    pub(super) fn redirect_to_rack(&mut self, client: &Client, rack: &str) -> bool {
+        let Some(reader) = self.reader.as_ref().filter(|reader| reader.leads()) else {
+            return false;
+        };
+        // Clients bring a follower's OFFSET_OUT_OF_RANGE back to the leader, and reset their
+        // position only if the leader repeats it.
+        let ends = reader.ends();
+        if (ends.log_start..=ends.high_watermark).contains(&self.params.offset) {
+            let (session, number) = (&client.session, self.id.partition);
+            self.pending.preferred_replica =
+                session.preferred_read_replica(reader.topic(), number, rack);
+        }
+        self.pending.preferred_replica.is_some()
+    }
+
+    /// The leader, for a client that must be redirected from a follower that cannot serve it. After
+    /// an error, franz-go leaves a follower only if the leader has changed.
+    pub(super) fn way_back(&self, client: &Client) -> Option<i32> {
+        let topic = self.id.resolve(client);
+        let leader = client.session.last_leader(topic, self.id.partition);
+        leader.filter(|_| matches!(client.library.get(), Some(Library::FranzGo)))
     }
 
     /// Applies the fetch parameters to the open reader. Returns false if that reader cannot serve

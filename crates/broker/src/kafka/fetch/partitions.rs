@@ -2,15 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
+use timberline_kafka::Code;
 use timberline_kafka::messages::fetch;
 use timberline_node::{MetadataRetry, Signal};
 use timberline_proto::error::{ApiError, Reason};
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::partition::{Budget, FetchPartition, Key, Params, TopicPartition};
 use crate::kafka::Client;
+
+/// How often a session that reads from the leader looks for a replica in the client's rack.
+const RACK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of one pass over the partitions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,6 +43,9 @@ pub(super) struct Partitions {
     /// Reset for each request.
     retry: MetadataRetry,
     signal: Arc<Signal>,
+    /// Whether the last request named the client's rack.
+    has_rack: bool,
+    rack_checked_at: Instant,
 }
 
 impl Partitions {
@@ -50,6 +59,8 @@ impl Partitions {
             loading: BTreeSet::new(),
             retry: MetadataRetry::default(),
             signal: Signal::new(),
+            has_rack: false,
+            rack_checked_at: Instant::now(),
         }
     }
 
@@ -109,14 +120,22 @@ impl Partitions {
             }
         }
         // Nothing signals that a follower has fallen out of sync, or that its leader has changed.
-        let mut followers = Vec::new();
+        // Nor that one in the client's rack is in sync again.
+        self.has_rack = !rack.is_empty();
+        let checks_rack = self.has_rack && self.rack_checked_at.elapsed() >= RACK_CHECK_INTERVAL;
+        if checks_rack {
+            self.rack_checked_at = Instant::now();
+        }
+        let mut due = Vec::new();
         for (key, partition) in &mut self.all {
             if partition.reads_follower() {
                 partition.check_leader_epoch();
-                followers.push(*key);
+                due.push(*key);
+            } else if checks_rack && partition.redirect_to_rack(client, rack) {
+                due.push(*key);
             }
         }
-        followers.into_iter().for_each(|key| self.enqueue(key));
+        due.into_iter().for_each(|key| self.enqueue(key));
         // Collect pending wakeups: a request never waits while one partition has a backlog, so the
         // other partitions would not be served.
         self.changed().now_or_never();
@@ -178,9 +197,12 @@ impl Partitions {
         self.retry = MetadataRetry::default();
         for (key, partition) in &mut self.all {
             let must_close = partition.is_urgent();
-            let Some(data) = partition.take_data(all) else {
+            let Some(mut data) = partition.take_data(all) else {
                 continue;
             };
+            if self.has_rack && data.error_code == Code::NotLeaderOrFollower.number() {
+                data.preferred_read_replica = partition.way_back(client).unwrap_or(-1);
+            }
             if must_close {
                 partition.close(&self.signal, *key);
                 self.closed.push(*key);

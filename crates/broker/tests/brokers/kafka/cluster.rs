@@ -68,6 +68,37 @@ async fn a_not_leader_error_names_the_leader_and_its_endpoint() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fetch_session_returns_to_its_rack() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = topic(&cluster, "t").await;
+    let follower = leader % 3 + 1;
+    cluster.at_mut(follower).stop().await;
+    let mut kafka = at(&cluster, leader).await;
+    let mut begin = from_offsets("t", &[(0, 0)]);
+    (begin.session_epoch, begin.rack_id) = (0, rack(follower));
+    let session_id = until("the leader serves the session", async || {
+        let response = kafka.call(&begin, 12).await;
+        let data = &response.responses[0].partitions[0];
+        ((data.error_code, data.preferred_read_replica) == (0, -1)).then_some(response.session_id)
+    })
+    .await;
+    cluster.at_mut(follower).start().await.unwrap();
+    let mut next = fetch::Request {
+        session_id,
+        session_epoch: 0,
+        rack_id: rack(follower),
+        ..fetch::Request::default()
+    };
+    until("the session is redirected", async || {
+        next.session_epoch += 1;
+        let response = kafka.call(&next, 12).await;
+        assert_eq!(response.error_code, 0);
+        (response.responses.first()?.partitions[0].preferred_read_replica == follower).then_some(())
+    })
+    .await;
+}
+
 /// An incremental fetch omits the unchanged partition.
 #[tokio::test(flavor = "multi_thread")]
 async fn fetch_session_reports_a_leader_change() {

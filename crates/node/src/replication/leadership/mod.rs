@@ -544,6 +544,11 @@ impl Topology {
         Some((claim.term, broker))
     }
 
+    /// The broker that has last claimed a partition, even if this one no longer reaches it.
+    pub(crate) fn last_leader_of(&self, topic: Uuid, partition: i32) -> Option<i32> {
+        self.claims.read().get(&(topic, partition))?.broker
+    }
+
     /// Brokers with an in-sync replica, including the leader. Empty if there is no leader.
     pub(crate) fn in_sync(&self, topic: Uuid, partition: i32) -> Vec<i32> {
         let claims = self.claims.read();

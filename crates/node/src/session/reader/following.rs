@@ -38,7 +38,7 @@ impl Following {
         let elsewhere = || topology.not_leader(topic.id, number, None);
         let partition = topic.local_partition(number).ok_or_else(elsewhere)?;
         partition.check_open()?;
-        if !partition.leader_state().is_local && !topology.is_local_replica_in_sync(&partition) {
+        if !receives_records(topology, &partition) {
             return Err(redirect(topology, &partition));
         }
         partition.check_loaded()?;
@@ -68,7 +68,7 @@ impl Following {
             return Err(topology.not_leader(topic, number, None));
         }
         let now = Instant::now();
-        if partition.leader_state().is_local || topology.is_local_replica_in_sync(partition) {
+        if receives_records(topology, partition) {
             self.in_sync_at = now;
         }
         self.ahead_since = match offset > partition.log.segments().end_offset() {
@@ -83,6 +83,13 @@ impl Following {
             false => Ok(()),
         }
     }
+}
+
+/// A follower that the leader cannot reach never gets the report that it is out of sync, but it stops
+/// following that leader.
+fn receives_records(topology: &Topology, partition: &Partition) -> bool {
+    let state = partition.leader_state();
+    state.is_local || state.leader.is_some() && topology.is_local_replica_in_sync(partition)
 }
 
 /// The error that redirects a reader to the leader.

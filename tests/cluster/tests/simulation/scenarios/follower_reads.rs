@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use timberline_client::{Client, ClientOptions, TrimTarget};
 use timberline_kafka::Code;
+use timberline_kafka::messages::api_versions;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::*;
 use timberline_test_cluster::kafka::{self, from_offsets};
@@ -344,4 +345,32 @@ async fn a_kafka_consumer_outside_the_log_is_not_redirected() {
         let seen = (data.error_code, data.preferred_read_replica);
         assert_eq!(seen, expected, "offset {offset}");
     }
+}
+
+/// franz-go retries at the follower after an error, as long as the leader is the same.
+#[apply(scenario!)]
+async fn an_isolated_follower_redirects_franz_go_to_the_leader() {
+    let cluster = Cluster::start(3).await;
+    cluster.topic("t", 1, 3).await;
+    let (leader, others) = followers(&cluster).await;
+    let follower = cluster.at(others[0]);
+    let mut kafka = kafka::Client::connect(follower.broker().kafka_addr().unwrap()).await;
+    let versions = api_versions::Request {
+        client_software_name: "kgo".to_owned(),
+        client_software_version: "1.20.7".to_owned(),
+    };
+    assert_eq!(kafka.call(&versions, 3).await.error_code, 0);
+    let mut fetch = from_offsets("t", &[(0, 0)]);
+    fetch.rack_id = rack(follower.id);
+    let mut responds = async |expected| {
+        let response = kafka.call(&fetch, 12).await;
+        let data = &response.responses[0].partitions[0];
+        ((data.error_code, data.preferred_read_replica) == expected).then_some(())
+    };
+    until("the follower serves", async || responds((0, -1)).await).await;
+    for other in [leader, others[1]] {
+        turmoil::hold(follower.host(), cluster.at(other).host());
+    }
+    let redirect = (Code::NotLeaderOrFollower.number(), leader);
+    until("it redirects", async || responds(redirect).await).await;
 }
