@@ -10,12 +10,13 @@ use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
-use timberline_node::{Caller, Listener, Node, Origin, Phase, Session};
+use timberline_node::{Caller, Flow, Listener, Node, Origin, Phase, Session};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::CallRegistryRequest;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
+use crate::busy::BusyTime;
 use crate::config::BrokerConfig;
 use crate::{console, login};
 
@@ -163,7 +164,11 @@ async fn perform(
         .iter()
         .any(|name| head.headers.contains_key(*name)),
     };
-    let response = session.call(request).await?;
+    session.await_quota(Flow::Requests, "").await;
+    let busy = BusyTime::default();
+    let response = busy.measure(session.call(request)).await;
+    busy.charge(&session, "");
+    let response = response?;
     Ok((response.status, response.body.into()))
 }
 

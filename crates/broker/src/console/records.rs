@@ -202,6 +202,8 @@ pub(super) async fn list(
             .map(|number| (number, None))
             .collect(),
     };
+    // A throttled user must not hold a slot.
+    cluster.await_consume_quota().await;
     let _slot = console.browses.acquire().await;
     let requests = cursors.into_iter().map(|(number, cursor)| {
         let request = pb::ConsoleBrowseRequest {
@@ -262,6 +264,7 @@ async fn from_leader(
     let response = cluster
         .call_at(leader, request.clone(), BROWSE_TIMEOUT)
         .await?;
+    cluster.charge_consume_quota(prost::Message::encoded_len(&response));
     let filters = [
         &request.key_contains,
         &request.value_contains,

@@ -97,6 +97,8 @@ fn respond(kind: fetch_response::Kind) -> FetchResponse {
 
 impl<I: Requests<FetchRequest>> FetchStream<I> {
     pub(super) fn new(session: Session, inbound: I, active: ActiveCall) -> Self {
+        // A new stream must not escape what the user's earlier requests have used.
+        let throttle = session.charge_quota(Flow::Consume, "", 0);
         FetchStream {
             draining: Box::pin(session.draining()),
             message_bytes: session.config().limits.fetch_message_bytes.0 as i64,
@@ -118,7 +120,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
             moved: Vec::new(),
             ready: VecDeque::new(),
             follower_check: None,
-            paused: None,
+            paused: (!throttle.is_zero()).then(|| Box::pin(tokio::time::sleep(throttle))),
             drained: false,
             _active: active,
         }

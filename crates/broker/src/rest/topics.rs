@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use timberline_node::{Operation, Resource};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{self, list_offsets_item::At};
 use tokio::time::{Instant, sleep};
@@ -41,16 +40,8 @@ pub(super) async fn describe(call: &Call<'_>, name: &str) -> Result<Reply> {
         .session
         .call(v1::DescribeTopicRequest { topic: named(name) })
         .await?;
-    let is_shown = call
-        .session
-        .may(Operation::DescribeConfigs, Resource::Topic(name));
-    let configs = Value::from_iter(
-        found
-            .config
-            .into_iter()
-            .filter(|_| is_shown)
-            .map(|entry| (entry.key, entry.value)),
-    );
+    let configs = found.config.into_iter();
+    let configs = Value::from_iter(configs.map(|entry| (entry.key, entry.value)));
     ok(&json!({"name": name, "configs": configs, "partitions": partitions_json(found.topic)}))
 }
 

@@ -14,7 +14,7 @@ use timberline_state::metadata::table::{Broker, Table};
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::{Call, Operation, Resource, Session};
+use super::{Call, Flow, Operation, Resource, Session};
 use crate::base::config::BrokerConfig;
 use crate::replication::positions::{self, Position, PositionQuery};
 
@@ -144,6 +144,16 @@ impl Overview {
     /// As [`Session::call`].
     pub async fn call<C: Call>(&self, request: C) -> Result<C::Response, ApiError> {
         self.0.call(request).await
+    }
+
+    /// Waits until the user is within the consume quota.
+    pub async fn await_consume_quota(&self) {
+        self.0.await_quota(Flow::Consume, "").await;
+    }
+
+    /// Charges records that the console shows to the user's quota.
+    pub fn charge_consume_quota(&self, bytes: usize) {
+        self.0.charge_quota(Flow::Consume, "", bytes);
     }
 
     /// What one page of a redrive would do. Unlike a validation, this looks for the originals.

@@ -2201,6 +2201,7 @@ pub struct DescribeTopicResponse {
     pub topic: ::core::option::Option<TopicInfo>,
     #[prost(message, repeated, tag = "2")]
     pub partitions: ::prost::alloc::vec::Vec<PartitionState>,
+    /// Empty without the permission `describe-configs`.
     #[prost(message, repeated, tag = "3")]
     pub config: ::prost::alloc::vec::Vec<ConfigEntry>,
 }

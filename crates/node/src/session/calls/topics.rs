@@ -216,7 +216,10 @@ pub(super) async fn describe(
     Ok(v1::DescribeTopicResponse {
         topic: Some(describe_topic(&node.topology, &topic)),
         partitions: partition_states(&node.replicas, &handle),
-        config: config_entries(&node.metadata, &topic),
+        config: match session.may_describe_config(&topic.name) {
+            true => config_entries(&node.metadata, &topic),
+            false => Vec::new(),
+        },
     })
 }
 
