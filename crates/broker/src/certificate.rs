@@ -27,16 +27,26 @@ pub(crate) fn load(
     if uses.iter().all(|tls_use| *tls_use == TlsUse::Off) {
         return Ok(None);
     }
+    let clients = match tls.client_certificates {
+        true => ClientAuth::Must,
+        false if config.access.mode != AccessMode::Off => ClientAuth::May,
+        false => ClientAuth::No,
+    };
+    let canary_tls = if config.canary.kafka {
+        tls.kafka
+    } else {
+        tls.grpc
+    };
+    let canary_logs_in =
+        config.canary.enabled && canary_tls != TlsUse::Off && clients != ClientAuth::No;
     let loaded = BrokerTls::load(BrokerFiles {
         certificate: certificate.clone(),
         key: key.clone(),
         ca: tls.ca_file.0.clone(),
-        clients: match tls.client_certificates {
-            true => ClientAuth::Must,
-            false if config.access.mode != AccessMode::Off => ClientAuth::May,
-            false => ClientAuth::No,
-        },
+        clients,
         hosts: hosts(config, own_host),
+        peer_names: config.peer_names().to_vec(),
+        is_client: tls.peer != TlsUse::Off || canary_logs_in,
     });
     let loaded = loaded?;
     if let Some(why) = loaded.rejection_reason() {
@@ -72,6 +82,17 @@ fn name_warning(node: &Arc<Node>, tls: &BrokerTls) -> Option<String> {
     })
 }
 
+fn usage_warning(tls: &BrokerTls) -> Option<String> {
+    let text = if tls.excludes_servers() {
+        "this broker's certificate does not allow server authentication, so clients that verify it cannot connect"
+    } else if tls.lacks_client_usage() {
+        "this broker's certificate does not allow client authentication, so brokers refuse its connections over TLS"
+    } else {
+        return None;
+    };
+    Some(text.to_owned())
+}
+
 /// The configured host names and addresses of this broker.
 fn hosts(config: &BrokerConfig, own_host: OwnHost) -> Vec<String> {
     let listen = &config.listen;
@@ -105,6 +126,9 @@ pub(crate) async fn reload_periodically(tls: Arc<BrokerTls>, node: Arc<Node>, ta
     task.reports_every(CHECK_INTERVAL);
     task.works();
     let warnings = &node.lifecycle().warnings;
+    let is_open = node.config().tls.peer != TlsUse::Off && tls.admits_any_server();
+    let open = "any server certificate of a CA in tls.ca_file is admitted as a broker, with full access; set tls.peer_names to the names of the brokers' certificates";
+    warnings.set(WarningSubject::PeerNames, is_open.then(|| open.to_owned()));
     loop {
         let warning = |name, valid: Option<_>| expiry_warning(name, valid?, now_ms() / 1000);
         let own = warning("this broker's certificate", tls.validity_s());
@@ -119,9 +143,7 @@ pub(crate) async fn reload_periodically(tls: Arc<BrokerTls>, node: Arc<Node>, ta
                 .reduce(|own, issuer| format!("{own}; {issuer}")),
         );
         warnings.set(WarningSubject::CertificateName, name_warning(&node, &tls));
-        let usage = "this broker's certificate does not allow server authentication, so clients that verify it cannot connect";
-        let usage = tls.excludes_servers().then(|| usage.to_owned());
-        warnings.set(WarningSubject::CertificateUsage, usage);
+        warnings.set(WarningSubject::CertificateUsage, usage_warning(&tls));
         tokio::time::sleep(CHECK_INTERVAL).await;
         let reader = Arc::clone(&tls);
         let reload = timberline_runtime::spawn_blocking(move || reader.reload());

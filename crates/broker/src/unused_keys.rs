@@ -29,6 +29,11 @@ pub(crate) fn warn(config: &BrokerConfig, warnings: &Warnings) {
             "access.mode is \"off\", which allows all requests",
         ),
         (
+            "tls.peer_names",
+            tls.peer == TlsUse::Off && !config.peer_names().is_empty(),
+            "tls.peer is \"off\"",
+        ),
+        (
             "access.token_keys_file",
             has_token_keys && is_plain,
             "tokens are accepted only over TLS, which no listener for clients has",

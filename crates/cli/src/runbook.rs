@@ -24,6 +24,7 @@ const PAGES: &[(&str, &str)] = &[
     page!("NoRoomToRepair"),
     page!("ClockOff"),
     page!("CertificateExpires"),
+    page!("CertificateRefused"),
     page!("Damaged"),
     page!("DiskFillsSoon"),
     page!("SlowSync"),

@@ -4,6 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -18,8 +19,9 @@ use rustls::{CertificateError, RootCertStore, ServerConfig};
 use timberline_runtime::net::TcpStream;
 use tokio_rustls::{Accept, TlsAcceptor};
 
-use crate::files::{self, Stamp};
+use crate::files::{self, CertificateIdentity, Stamp};
 use crate::optional_auth::DeferredVerifier;
+use crate::peers::PeerNames;
 use crate::{ClientTls, Error, provider};
 
 /// Whether the broker requests client certificates.
@@ -47,9 +49,24 @@ pub struct BrokerFiles {
     pub clients: ClientAuth,
     /// Names and addresses by which others reach this broker.
     pub hosts: Vec<String>,
+    /// The names of the brokers' certificates. If empty, they depend on the first one loaded.
+    pub peer_names: Vec<String>,
+    /// Whether the broker presents its certificate as a client, to its peers or for the canary.
+    pub is_client: bool,
+}
+
+/// A verified client certificate.
+#[derive(Debug)]
+pub(crate) struct Presented {
+    pub(crate) name: Option<Arc<str>>,
+    pub(crate) is_broker: bool,
 }
 
 impl BrokerFiles {
+    fn unusable(&self, why: impl std::fmt::Display) -> Error {
+        Error::Unusable(format!("{}: {why}", self.certificate.display()))
+    }
+
     fn stamps(&self) -> Vec<Stamp> {
         let files = [Some(&self.certificate), Some(&self.key), self.ca.as_ref()];
         let files = files.into_iter().flatten();
@@ -91,6 +108,7 @@ struct Loaded {
     optional_client_verifier: Option<Arc<dyn ClientCertVerifier>>,
     outgoing: ClientTls,
     chain: Vec<CertificateDer<'static>>,
+    identity: CertificateIdentity,
     roots: Arc<RootCertStore>,
     issuer_validity_s: Option<Range<i64>>,
 }
@@ -100,6 +118,9 @@ pub struct BrokerTls {
     files: BrokerFiles,
     loaded: ArcSwap<Loaded>,
     stamps: Mutex<Vec<Stamp>>,
+    /// Constant, because brokers reload their certificates at different times.
+    peers: PeerNames,
+    has_refused_files: AtomicBool,
 }
 
 impl std::fmt::Debug for BrokerTls {
@@ -112,14 +133,36 @@ impl BrokerTls {
     /// Reads the files.
     ///
     /// # Errors
-    /// [`Error`].
+    /// [`Error`], also if the configured names exclude the broker's own certificate.
     pub fn load(files: BrokerFiles) -> Result<BrokerTls, Error> {
-        let stamps = files.stamps();
+        let (stamps, loaded) = (files.stamps(), Loaded::of(&files)?);
+        let peers = PeerNames::new(&files.peer_names, &loaded.identity);
+        if !files.peer_names.is_empty() {
+            loaded.check_as_peer(&files, &peers)?;
+        }
         Ok(BrokerTls {
-            loaded: ArcSwap::from_pointee(Loaded::of(&files)?),
+            loaded: ArcSwap::from_pointee(loaded),
             stamps: Mutex::new(stamps),
             files,
+            peers,
+            has_refused_files: AtomicBool::new(false),
         })
+    }
+
+    /// Whether every server certificate of the trusted CAs counts as a broker's.
+    pub fn admits_any_server(&self) -> bool {
+        self.peers.admits_any_server()
+    }
+
+    /// Whether the last call of [`BrokerTls::reload`] has failed.
+    pub fn has_refused_files(&self) -> bool {
+        self.has_refused_files.load(Ordering::Relaxed)
+    }
+
+    /// Whether the broker presents its certificate as a client, although the key usage excludes that.
+    pub fn lacks_client_usage(&self) -> bool {
+        let checked = self.loaded.load().verify_as_client();
+        self.files.is_client && checked.is_err_and(|error| is_wrong_usage(&error))
     }
 
     /// Returns the error, if any, with which peers that trust the same CAs would reject this
@@ -143,24 +186,7 @@ impl BrokerTls {
     /// Whether the certificate's key usage excludes servers, so that clients refuse it whatever CA they
     /// trust.
     pub fn excludes_servers(&self) -> bool {
-        let loaded = self.loaded.load();
-        let Some(Ok(certificate)) = loaded.chain.first().map(ParsedCertificate::try_from) else {
-            return false;
-        };
-        // The usage is checked before an issuer is looked for.
-        let checked = verify_server_cert_signed_by_trust_anchor(
-            &certificate,
-            &loaded.roots,
-            &[],
-            UnixTime::now(),
-            provider().signature_verification_algorithms.all,
-        );
-        matches!(
-            checked,
-            Err(rustls::Error::InvalidCertificate(
-                CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. }
-            ))
-        )
+        self.loaded.load().check_server_usage(&self.files).is_err()
     }
 
     /// The certificate's validity period, in seconds since the Unix epoch.
@@ -175,20 +201,40 @@ impl BrokerTls {
     }
 
     /// Reloads changed files for new connections, and returns whether it did. Never replaces a
-    /// valid certificate with one that peers would reject.
+    /// certificate with one that others would reject in a role in which they accept the current one.
     ///
     /// # Errors
     /// [`Error`]. The previous configuration stays in effect. The next call tries again, because a
     /// certificate may not be valid yet.
     pub fn reload(&self) -> Result<bool, Error> {
+        let reloaded = self.reload_changed_files();
+        self.has_refused_files
+            .store(reloaded.is_err(), Ordering::Relaxed);
+        reloaded
+    }
+
+    /// The result for each role in which the broker uses a certificate.
+    fn check_roles(&self, loaded: &Loaded) -> Vec<Result<(), Error>> {
+        let files = &self.files;
+        let as_server = files.hosts.iter().map(|host| loaded.check(files, host));
+        let mut results = vec![loaded.check_server_usage(files)];
+        results.extend(as_server);
+        if files.is_client {
+            results.push(loaded.check_as_client(files));
+            results.push(loaded.check_as_peer(files, &self.peers));
+        }
+        results
+    }
+
+    fn reload_changed_files(&self) -> Result<bool, Error> {
         let stamps = self.files.stamps();
         if *self.stamps.lock() == stamps {
             return Ok(false);
         }
         let (new, before) = (Loaded::of(&self.files)?, self.loaded.load());
-        for host in &self.files.hosts {
-            if before.check(&self.files, host).is_ok() {
-                new.check(&self.files, host)?;
+        for (before, new) in self.check_roles(&before).iter().zip(self.check_roles(&new)) {
+            if before.is_ok() {
+                new?;
             }
         }
         self.loaded.store(Arc::new(new));
@@ -205,12 +251,12 @@ impl BrokerTls {
     /// The identity in the peer's certificate.
     ///
     /// # Errors
-    /// Fails if a client certificate is used on the inter-broker listener.
+    /// Fails on the inter-broker listener unless the certificate is a broker's.
     pub(crate) fn peer_identity(
         &self,
         purpose: Purpose,
         chain: Option<&[CertificateDer<'_>]>,
-    ) -> io::Result<Option<files::CertificateIdentity>> {
+    ) -> io::Result<Option<Presented>> {
         let Some([certificate, between @ ..]) = chain else {
             return Ok(None);
         };
@@ -222,12 +268,16 @@ impl BrokerTls {
                 return Ok(None);
             }
         }
-        let named = files::CertificateIdentity::of(certificate);
-        if purpose == Purpose::Peer && !named.is_server {
-            let reason = "the certificate cannot be used by a broker: it is not for servers (extended key usage serverAuth)";
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+        let identity = CertificateIdentity::of(certificate);
+        match self.peers.check(&identity) {
+            Err(reason) if purpose == Purpose::Peer => {
+                Err(io::Error::new(io::ErrorKind::PermissionDenied, reason))
+            }
+            checked => Ok(Some(Presented {
+                name: identity.name,
+                is_broker: checked.is_ok(),
+            })),
         }
-        Ok(Some(named))
     }
 
     /// The configuration for outgoing connections, which presents this broker's certificate.
@@ -236,13 +286,19 @@ impl BrokerTls {
     }
 }
 
+fn is_wrong_usage(error: &rustls::Error) -> bool {
+    matches!(
+        error,
+        rustls::Error::InvalidCertificate(
+            CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. }
+        )
+    )
+}
+
 impl Loaded {
     fn of(files: &BrokerFiles) -> Result<Loaded, Error> {
         let chain = files::certificates(&files.certificate)?;
-        let unusable = |error: &dyn std::fmt::Display| {
-            let name = files.certificate.display();
-            Error::Unusable(format!("{name}: {error}"))
-        };
+        let unusable = |error: &dyn std::fmt::Display| files.unusable(error);
         let roots = Arc::new(match &files.ca {
             Some(_) => files::roots(files.ca.as_ref())?,
             // Use the system CAs for outgoing connections, in case brokers have public
@@ -302,9 +358,61 @@ impl Loaded {
             servers: [grpc?, kafka?, http?, peer?],
             optional_client_verifier: visitors,
             outgoing: ClientTls::of(caller),
+            identity: chain
+                .first()
+                .map(CertificateIdentity::of)
+                .unwrap_or_default(),
             chain,
             roots,
         })
+    }
+
+    fn check_server_usage(&self, files: &BrokerFiles) -> Result<(), Error> {
+        let Some(Ok(certificate)) = self.chain.first().map(ParsedCertificate::try_from) else {
+            return Ok(());
+        };
+        // The usage is checked before an issuer is looked for.
+        let checked = verify_server_cert_signed_by_trust_anchor(
+            &certificate,
+            &self.roots,
+            &[],
+            UnixTime::now(),
+            provider().signature_verification_algorithms.all,
+        );
+        match checked {
+            Err(error) if is_wrong_usage(&error) => {
+                Err(files.unusable("it is not for servers (extended key usage serverAuth)"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn verify_as_client(&self) -> Result<(), rustls::Error> {
+        let [first, between @ ..] = self.chain.as_slice() else {
+            return Err(rustls::Error::NoCertificatesPresented);
+        };
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.roots), provider());
+        let verifier = verifier
+            .build()
+            .map_err(|error| rustls::Error::General(error.to_string()))?;
+        verifier
+            .verify_client_cert(first, between, UnixTime::now())
+            .map(drop)
+    }
+
+    /// Checks that a broker with the same CAs would accept the certificate from a client.
+    fn check_as_client(&self, files: &BrokerFiles) -> Result<(), Error> {
+        self.verify_as_client().map_err(|error| match is_wrong_usage(&error) {
+            true => files.unusable("the broker also connects as a client, but the certificate lacks the extended key usage clientAuth"),
+            false => files.unusable(format!("brokers would refuse it from a client: {error}")),
+        })
+    }
+
+    fn check_as_peer(&self, files: &BrokerFiles, peers: &PeerNames) -> Result<(), Error> {
+        peers
+            .check(&self.identity)
+            .map_err(|reason| files.unusable(reason))
     }
 
     /// Checks that a peer with the same CAs would accept the certificate for this host.
@@ -361,9 +469,65 @@ mod tests {
                 ca: Some(file("ca")),
                 clients: ClientAuth::No,
                 hosts: Vec::new(),
+                peer_names: Vec::new(),
+                is_client: false,
             });
             assert_eq!(tls.unwrap().excludes_servers(), excludes);
         }
+    }
+
+    /// Connections between brokers would fail only when they are next opened.
+    #[test]
+    fn a_renewed_certificate_must_fit_every_role() {
+        use rcgen::ExtendedKeyUsagePurpose::{ClientAuth as Client, ServerAuth as Server};
+
+        let dir = tempfile::tempdir().unwrap();
+        let file = |name: &str| dir.path().join(name);
+        let (mut ca, ca_key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        ca.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        write(&file("ca"), &ca.self_signed(&ca_key).unwrap().pem());
+        let issuer = Issuer::new(ca, ca_key);
+        let issue = |name: &str, usages: &[rcgen::ExtendedKeyUsagePurpose]| {
+            let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+            params
+                .distinguished_name
+                .push(rcgen::DnType::CommonName, name);
+            params.extended_key_usages = usages.to_vec();
+            write(
+                &file("pem"),
+                &params.signed_by(&key, &issuer).unwrap().pem(),
+            );
+            write(&file("key"), &key.serialize_pem());
+        };
+        let load = |is_client, names: &[&str]| {
+            BrokerTls::load(BrokerFiles {
+                certificate: file("pem"),
+                key: file("key"),
+                ca: Some(file("ca")),
+                clients: ClientAuth::No,
+                hosts: Vec::new(),
+                peer_names: names.iter().map(ToString::to_string).collect(),
+                is_client,
+            })
+        };
+        issue("broker", &[Server, Client]);
+        assert!(load(true, &["other"]).is_err());
+        let (peer, server) = (load(true, &[]).unwrap(), load(false, &[]).unwrap());
+        for (name, usages, cause) in [
+            ("broker", &[Client][..], "serverAuth"),
+            ("broker", &[], "serverAuth"),
+            ("log-1", &[Server, Client], "tls.peer_names"),
+            ("broker", &[Server], "clientAuth"),
+        ] {
+            issue(name, usages);
+            let refused = peer.reload().unwrap_err().to_string();
+            assert!(refused.contains(cause), "{refused}");
+            assert!(peer.has_refused_files() && !peer.lacks_client_usage());
+        }
+        assert!(server.reload().unwrap() && !server.lacks_client_usage());
+        assert!(load(true, &[]).unwrap().lacks_client_usage());
+        issue("broker", &[Client, Server]);
+        assert!(peer.reload().unwrap() && !peer.has_refused_files());
     }
 
     /// Loading an invalid certificate would make all new connections fail.
@@ -394,6 +558,8 @@ mod tests {
             ca: Some(file("ca")),
             clients: ClientAuth::No,
             hosts: vec!["broker.example".to_owned()],
+            peer_names: Vec::new(),
+            is_client: false,
         });
         let tls = tls.unwrap();
         assert!(tls.rejection_reason().is_none() && !tls.reload().unwrap());

@@ -173,10 +173,12 @@ pub fn certified_hosts(file: &Path) -> Result<Vec<String>, Error> {
 }
 
 /// The identity in a certificate.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CertificateIdentity {
     /// The common name (CN), if the certificate has exactly one.
     pub(crate) name: Option<Arc<str>>,
+    /// The DNS names among the subject alternative names.
+    pub(crate) dns_names: Vec<String>,
     /// Whether the extended key usage includes serverAuth.
     pub(crate) is_server: bool,
 }
@@ -191,8 +193,15 @@ impl CertificateIdentity {
             names.next().is_none().then(|| Arc::from(name))
         });
         let uses = parsed.and_then(|parsed| parsed.extended_key_usage().ok().flatten());
+        let others = parsed.and_then(|parsed| parsed.subject_alternative_name().ok().flatten());
+        let others = others.iter().flat_map(|names| &names.value.general_names);
+        let dns_names = others.filter_map(|name| match name {
+            x509_parser::extensions::GeneralName::DNSName(name) => Some((*name).to_owned()),
+            _ => None,
+        });
         CertificateIdentity {
             name,
+            dns_names: dns_names.collect(),
             is_server: uses.is_some_and(|uses| uses.value.server_auth),
         }
     }

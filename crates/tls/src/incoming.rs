@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::Accept;
 use tokio_rustls::server::TlsStream;
 
-use crate::files::CertificateIdentity;
+use crate::broker::Presented;
 use crate::{BrokerTls, Purpose};
 
 /// The first byte of a TLS handshake (RFC 8446, section 5.1). No other supported protocol starts
@@ -47,7 +47,7 @@ pub struct Accepts {
 
 /// The result of a handshake. Empty before the handshake and for plaintext connections.
 #[derive(Clone, Debug, Default)]
-pub struct PeerCertificate(Arc<OnceLock<Option<CertificateIdentity>>>);
+pub struct PeerCertificate(Arc<OnceLock<Option<Presented>>>);
 
 impl PeerCertificate {
     /// Whether the connection is encrypted.
@@ -60,10 +60,10 @@ impl PeerCertificate {
         self.0.get()?.as_ref()?.name.as_ref()
     }
 
-    /// Whether the peer presented a server certificate, as brokers do.
-    pub fn is_server(&self) -> bool {
-        let named = self.0.get().and_then(Option::as_ref);
-        named.is_some_and(|named| named.is_server)
+    /// Whether the peer presented a broker's certificate.
+    pub fn is_broker(&self) -> bool {
+        let presented = self.0.get().and_then(Option::as_ref);
+        presented.is_some_and(|presented| presented.is_broker)
     }
 }
 

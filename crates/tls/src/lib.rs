@@ -1,6 +1,6 @@
 //! TLS and TCP connection setup for brokers and clients.
 //!
-//! - `files`: PEM files. `broker`, `client`: TLS configurations.
+//! - `files`: PEM files. `broker`, `client`: TLS configurations. `peers`: who is a broker.
 //! - `incoming`, `outgoing`: plaintext or TLS connections. `dial`: address selection.
 //! - `optional_auth`: optional client certificates on the HTTP listener. `http`: a GET client.
 //!
@@ -17,6 +17,7 @@ pub mod http;
 mod incoming;
 mod optional_auth;
 mod outgoing;
+mod peers;
 
 use std::path::PathBuf;
 

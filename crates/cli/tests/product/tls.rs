@@ -43,6 +43,31 @@ impl Certificates {
             .collect()
     }
 
+    /// Issues a certificate of the same CA for another server, and returns a broker's variables for it.
+    fn other_server(&self, name: &str, uses: &[(&str, &str)]) -> Vec<(String, String)> {
+        use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+
+        let read = |file| fs::read_to_string(self.file(file)).unwrap();
+        let ca_key = rcgen::KeyPair::from_pem(&read("ca.key")).unwrap();
+        let issuer = rcgen::Issuer::from_ca_cert_pem(&read("ca.pem"), ca_key).unwrap();
+        let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, name);
+        params.extended_key_usages = vec![ServerAuth, ClientAuth];
+        let key = rcgen::KeyPair::generate().unwrap();
+        let other = Certificates::make(&self.dir, name);
+        // Overwriting keeps the key file's permissions.
+        for (file, text) in [
+            ("ca.pem", read("ca.pem")),
+            ("broker.pem", params.signed_by(&key, &issuer).unwrap().pem()),
+            ("broker.key", key.serialize_pem()),
+        ] {
+            fs::write(other.file(file), text).unwrap();
+        }
+        other.broker_environment(uses)
+    }
+
     /// Runs a command with a client certificate.
     #[track_caller]
     fn run(&self, broker: &Broker, args: &[&str]) -> CommandOutput {
@@ -133,6 +158,7 @@ fn certificates_are_renewed_while_a_broker_runs() {
         let line = "warning: broker 1: the new certificates cannot be used";
         health.contains(line).then_some(())
     });
+    assert!(days("timberline_certificate_refused ") > 0.0);
 }
 
 fn days_in_metric(broker: &Broker, name: &str) -> f64 {
@@ -214,6 +240,10 @@ fn a_running_cluster_moves_to_tls_between_its_brokers() {
     for (environment, expected) in [
         (stranger, "cannot be used by a broker"),
         (
+            certs.other_server("web", &[("PEER", "required")]),
+            "its common name \\\"web\\\"",
+        ),
+        (
             Vec::new(),
             "the connection is plaintext, but this listener requires TLS",
         ),
@@ -221,6 +251,28 @@ fn a_running_cluster_moves_to_tls_between_its_brokers() {
         trio.kill(3);
         trio.restart(3, &environment);
         wait_for(expected, || trio.log(1).contains(expected).then_some(()));
+    }
+}
+
+#[test]
+fn brokers_with_certificates_of_their_own_work_and_warn_until_they_are_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let certs = Certificates::make(dir.path(), "ours");
+    let own = [1, 2, 3].map(|id| certs.other_server(&format!("log-{id}"), &[("PEER", "required")]));
+    let mut trio = Trio::start(&own[0]);
+    let warnings = |trio: &Trio| {
+        trio.wait_healthy(&|_| {});
+        let health = run(trio.command(&["cluster", "health"]), b"").out;
+        health.contains("any server certificate")
+    };
+    for (names, warns) in [("", true), ("log-*", false)] {
+        for (id, environment) in (1..).zip(&own) {
+            let mut environment = environment.clone();
+            environment.push(("TIMBERLINE_TLS__PEER_NAMES".to_owned(), names.to_owned()));
+            trio.kill(id);
+            trio.restart(id, &environment);
+        }
+        wait_for("the warning", || (warnings(&trio) == warns).then_some(()));
     }
 }
 

@@ -12,8 +12,10 @@ pub enum WarningSubject {
     CertificateExpiry,
     /// An advertised name that the certificate lacks.
     CertificateName,
-    /// A certificate that is not meant for servers.
+    /// A certificate that is not meant for one of its uses.
     CertificateUsage,
+    /// Certificates of other servers that count as brokers'.
+    PeerNames,
     /// The address advertised to gRPC clients.
     GrpcAddress,
     /// The address advertised to Kafka clients.

@@ -112,7 +112,7 @@ impl Session {
             },
         };
         // Brokers may always access the canary topic.
-        if kind == AclResource::Topic && name == CANARY && self.caller.is_server() {
+        if kind == AclResource::Topic && name == CANARY && self.caller.has_broker_certificate() {
             return Ok(());
         }
         let access_request = AccessRequest {

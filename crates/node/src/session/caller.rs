@@ -150,8 +150,8 @@ impl Caller {
     }
 
     /// Whether the caller presented a broker's certificate.
-    pub(super) fn is_server(&self) -> bool {
-        self.handshake.is_server()
+    pub(super) fn has_broker_certificate(&self) -> bool {
+        self.handshake.is_broker()
     }
 
     pub(super) fn is_encrypted(&self) -> bool {

@@ -169,6 +169,18 @@ groups:
             expiry, new TLS connections fail.
           runbook_url: docs/runbook/CertificateExpires.md
 
+      - alert: TimberlineCertificateRefused
+        expr: timberline_certificate_refused == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} refuses its renewed certificate'
+          description: >-
+            The TLS files of {{ $labels.instance }} have changed, but cannot be used. The broker keeps the previous certificate until it
+            restarts, and may then be unable to rejoin.
+          runbook_url: docs/runbook/CertificateRefused.md
+
       - alert: TimberlineDamaged
         expr: timberline_partitions{state="damaged"} > 0
         for: 10m

@@ -127,6 +127,23 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="TimberlineCertificateExpires", alertstate="firing", severity="warning", cluster="c", instance="b1"}', value: 1}
 
+  # ── CertificateRefused: 5 m ──
+  - name: one broker refuses its files for good, another only while they are being replaced
+    interval: 30s
+    input_series:
+      - series: up{job="timberline", instance="b1"}
+        values: 1x60
+      - series: timberline_certificate_refused{cluster="c", instance="b1"}
+        values: 0x1 1x30
+      - series: timberline_certificate_refused{cluster="c", instance="b2"}
+        values: 0x1 1 0x30
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 330s, exp_samples: []} # it began at 60 s
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="TimberlineCertificateRefused", alertstate="firing", severity="warning", cluster="c", instance="b1"}', value: 1}
+
   # ── Damaged: 10 m ──
   - name: one broker mends itself, another finds nobody who has the records
     interval: 30s

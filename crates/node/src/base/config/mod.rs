@@ -21,8 +21,8 @@ pub use schema::{
     LoggingSection, MetricsSection, ShutdownSection, StorageSection, TierSection, TlsSection, keys,
 };
 pub use setting::{
-    AccessMode, AvroEncoding, HostNames, HostPorts, LogFormat, Maybe, NamedAddresses, Setting,
-    TierCredentials, TlsUse, UserNames,
+    AccessMode, AvroEncoding, CertificateNames, HostNames, HostPorts, LogFormat, Maybe,
+    NamedAddresses, Setting, TierCredentials, TlsUse, UserNames,
 };
 pub use timberline_state::nearest;
 pub use units::{ByteSize, Span};

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use timberline_state::metadata::table::FEATURE_LEVEL_MAX;
 
 use super::setting::{
-    AccessMode, AvroEncoding, HostNames, HostPorts, LogFormat, Maybe, NamedAddresses, Setting,
-    TierCredentials, TlsUse, UserNames,
+    AccessMode, AvroEncoding, CertificateNames, HostNames, HostPorts, LogFormat, Maybe,
+    NamedAddresses, Setting, TierCredentials, TlsUse, UserNames,
 };
 use super::units::{ByteSize, Span};
 
@@ -35,6 +35,32 @@ const ALIASES: &[(&str, &str)] = &[("bootstrap_level", "founding_level")];
 pub(super) fn original_name(name: &str) -> &str {
     let alias = ALIASES.iter().find(|(preferred, _)| *preferred == name);
     alias.map_or(name, |(_, original)| original)
+}
+
+/// Keys of released sections, whose types cannot gain a field: the key's section, its name, and the
+/// section that has its field.
+const RELOCATED: &[(&str, &str, &str)] = &[("tls", "peer_names", "kafka")];
+
+/// The section under which users know a field.
+fn section_of_field(section: &'static str, name: &str) -> &'static str {
+    let mut relocated = RELOCATED.iter();
+    let found = relocated.find(|(_, key, holder)| (*holder, *key) == (section, name));
+    found.map_or(section, |(section, ..)| section)
+}
+
+/// The section that has a key's field. `None` for the field's own path, which is no key.
+fn section_of_key<'a>(section: &'a str, name: &str) -> Option<&'a str> {
+    match RELOCATED.iter().find(|(_, key, _)| *key == name) {
+        Some((known, _, holder)) => (*known == section).then_some(holder),
+        None => Some(section),
+    }
+}
+
+impl BrokerConfig {
+    /// The value of `tls.peer_names`.
+    pub fn peer_names(&self) -> &[String] {
+        &self.kafka.peer_names.0
+    }
 }
 
 impl Key {
@@ -124,14 +150,14 @@ macro_rules! sections {
             pub fn values(&self) -> Vec<(String, String)> {
                 let mut values = Vec::new();
                 $( $( values.push((
-                    concat!(stringify!($section), ".", stringify!($key)).to_owned(),
+                    format!("{}.{}", section_of_field(stringify!($section), stringify!($key)), stringify!($key)),
                     Setting::to_toml(&self.$section.$key),
                 )); )* )*
                 values
             }
 
             pub(super) fn set(&mut self, section: &str, key: &str, value: &toml::Value) -> Result<(), SetError> {
-                match section {
+                match section_of_key(section, key).ok_or(SetError::UnknownKey)? {
                     $( stringify!($section) => self.$section.set(key, value), )*
                     _ => Err(SetError::UnknownKey),
                 }
@@ -149,7 +175,7 @@ macro_rules! sections {
             let defaults = BrokerConfig::default();
             let mut keys = Vec::new();
             $( $( keys.push(Key {
-                section: stringify!($section),
+                section: section_of_field(stringify!($section), stringify!($key)),
                 name: stringify!($key),
                 kind: <$ty as Setting>::TYPE,
                 default: Setting::to_toml(&defaults.$section.$key),
@@ -465,7 +491,8 @@ sections! {
 
     /// Consumer groups.
     groups: GroupsSection {
-        /// Default session timeout: the maximum time between a member's heartbeats.
+        /// Default session timeout: the maximum time between a member's heartbeats. While it is 10 s,
+        /// Kafka's KIP-848 consumers have 45 s, as on Kafka.
         session_timeout: Span = Span(10 * SECOND), Span(500) => Span(1800 * SECOND);
         /// Default rebalance timeout: the time that a member has to release partitions.
         rebalance_timeout: Span = Span(60 * SECOND), Span(SECOND) => Span(3600 * SECOND);
@@ -539,6 +566,10 @@ sections! {
         stall_timeout: Span = Span(30 * SECOND), Span(100) => Span(600 * SECOND);
         /// A connection without a request for this long is closed.
         idle_timeout: Span = Span(600 * SECOND), Span(SECOND) => Span(DAY);
+        /// Common names or DNS names of the brokers' certificates. Only these are admitted as
+        /// brokers. One `*` in a name stands for any characters but a dot. If empty: `broker` if that
+        /// is this broker's common name, and otherwise `*`, which admits any server certificate.
+        peer_names: CertificateNames = CertificateNames::default();
     }
 
     /// A built-in client that measures latency and availability.

@@ -535,6 +535,32 @@ impl Setting for UserNames {
     }
 }
 
+/// Common names or DNS names of certificates, each with at most one `*`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd)]
+#[non_exhaustive]
+pub struct CertificateNames(
+    /// The names.
+    pub Vec<String>,
+);
+
+impl Setting for CertificateNames {
+    const TYPE: &'static str = "list of names";
+    fn from_text(text: &str) -> Result<Self, String> {
+        Self::from_toml(&text.into())
+    }
+    fn to_toml(&self) -> String {
+        list_to_toml(&self.0)
+    }
+    fn from_toml(value: &toml::Value) -> Result<Self, String> {
+        let UserNames(names) = UserNames::from_toml(value)
+            .map_err(|error| error.replace(UserNames::TYPE, Self::TYPE))?;
+        match names.iter().find(|name| name.matches('*').count() > 1) {
+            Some(name) => Err(format!("`{name}` has more than one `*`")),
+            None => Ok(CertificateNames(names)),
+        }
+    }
+}
+
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
 pub enum LogFormat {

@@ -114,6 +114,8 @@ metrics! {
         "How far this host's clock is ahead of the cluster time or, if the brokers disagree, of the most distant clock. Negative if it is slow.";
     CERTIFICATE_REMAINING: Gauge "timberline_certificate_remaining_seconds" [] Broker ("1")
         "Time until the broker's certificate expires. Negative if it has expired, and 0 without TLS.";
+    CERTIFICATE_REFUSED: Gauge "timberline_certificate_refused" [] Broker ("1")
+        "1 while the broker refuses its changed TLS files and keeps using the previous ones.";
     CERTIFICATE_LIFETIME: Gauge "timberline_certificate_lifetime_seconds" [] Broker ("1")
         "Total validity period of the broker's certificate. 0 without TLS.";
     TOPICS: Gauge "timberline_topics" [] Broker ("1") "Topics, internal ones included.";
