@@ -20,7 +20,7 @@ pub(super) async fn authenticate(
     next: Next,
 ) -> Response {
     let origin = request.extensions().get::<Origin>();
-    let session = Session::new(&node, Caller::client(origin));
+    let session = Session::new(&node, Caller::grpc(origin));
     session.set_client_name(login::user_agent(request.headers()));
     if !request.uri().path().starts_with(HEALTH)
         && let Err(error) = login::log_in(&session, request.headers()).await

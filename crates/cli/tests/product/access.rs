@@ -12,7 +12,7 @@ use crate::trio::{Trio, assert_each_once};
 
 /// Generates certificates, including one for the administrator.
 #[track_caller]
-fn certificates(dir: &Path) -> Certificates {
+pub(crate) fn certificates(dir: &Path) -> Certificates {
     let certs = Certificates::make(dir, "ours");
     let to = dir.join("ours");
     let args = ["generate", "certificates", "--client", "admin", "--output"];
@@ -21,13 +21,13 @@ fn certificates(dir: &Path) -> Certificates {
 }
 
 /// A TLS client and its identity.
-struct ClientIdentity<'a> {
-    certificates: &'a Certificates,
-    user: Option<(&'a str, &'a str)>,
+pub(crate) struct ClientIdentity<'a> {
+    pub(crate) certificates: &'a Certificates,
+    pub(crate) user: Option<(&'a str, &'a str)>,
 }
 
 impl ClientIdentity<'_> {
-    fn apply(&self, command: &mut Command) {
+    pub(crate) fn apply(&self, command: &mut Command) {
         command.env("TIMBERLINE_TLS_CA", self.certificates.file("ca.pem"));
         match self.user {
             // Authenticated by certificate.
@@ -45,7 +45,7 @@ impl ClientIdentity<'_> {
     }
 
     #[track_caller]
-    fn run(&self, broker: &Broker, args: &[&str], input: &str) -> CommandOutput {
+    pub(crate) fn run(&self, broker: &Broker, args: &[&str], input: &str) -> CommandOutput {
         let mut command = broker.command(args);
         self.apply(&mut command);
         run(command, input.as_bytes())
@@ -53,7 +53,7 @@ impl ClientIdentity<'_> {
 }
 
 /// The settings that a secured broker needs in addition to its certificates.
-fn secured(certs: &Certificates, uses: &[(&str, &str)]) -> Vec<(String, String)> {
+pub(crate) fn secured(certs: &Certificates, uses: &[(&str, &str)]) -> Vec<(String, String)> {
     let mut all = vec![("CLIENT_CERTIFICATES", "false")];
     all.extend(uses);
     let mut environment = certs.broker_environment(&all);
@@ -170,7 +170,12 @@ fn users_may_do_only_what_acls_allow() {
 }
 
 /// Sends an HTTPS request, anonymously or with a client certificate, and returns the response.
-fn https_get(http: &str, certs: &Certificates, path: &str, name: Option<&str>) -> String {
+pub(crate) fn https_get(
+    http: &str,
+    certs: &Certificates,
+    path: &str,
+    name: Option<&str>,
+) -> String {
     let [ca, pem, key] = ["ca.pem".to_owned()]
         .into_iter()
         .chain(["pem", "key"].map(|ending| format!("{}.{ending}", name.unwrap_or("client"))))

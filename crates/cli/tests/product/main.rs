@@ -33,6 +33,7 @@ mod journal;
 mod kafka_scripts;
 mod kill;
 mod leaderless;
+mod logins;
 mod mirror;
 mod nearby;
 mod ports;

@@ -22,24 +22,25 @@ use crate::Error;
 use crate::base::clock;
 use crate::base::config::{AccessMode, BrokerConfig};
 use crate::base::lifecycle::Lifecycle;
+use crate::base::password_login::PasswordLogin;
 
 pub(crate) use self::audit::{Audit, Entry, LOGIN, Source};
 pub(crate) use self::throttle::Throttles;
 
 /// An authenticated user.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(crate) struct User {
     pub(crate) name: Arc<str>,
     pub(crate) validity: Validity,
 }
 
 /// How long an authentication remains valid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(crate) enum Validity {
     /// Valid for the lifetime of the connection.
     WhileConnected,
-    /// Valid while the user exists in the metadata. Used for passwords.
-    WhileUserExists,
+    /// Valid until the user is deleted. Used for passwords.
+    WhileUserExists(Arc<PasswordLogin>),
     /// Valid until this time, in milliseconds since the Unix epoch. Used for tokens.
     Until(i64),
 }
@@ -47,11 +48,14 @@ pub(crate) enum Validity {
 impl User {
     /// The reason the authentication is no longer valid, if any.
     pub(crate) fn expiry_reason(&self, acls: &AclIndex) -> Option<String> {
-        match self.validity {
+        match &self.validity {
             Validity::WhileConnected => None,
-            Validity::WhileUserExists if acls.access().users.contains_key(&*self.name) => None,
-            Validity::WhileUserExists => Some(format!("user {} no longer exists", self.name)),
-            Validity::Until(until_ms) if clock::now_ms() < until_ms => None,
+            Validity::WhileUserExists(login) if login.is_valid(acls.access()) => None,
+            Validity::WhileUserExists(_) => Some(format!(
+                "user {} no longer exists, or was created again",
+                self.name
+            )),
+            Validity::Until(until_ms) if clock::now_ms() < *until_ms => None,
             Validity::Until(_) => Some("the token has expired".to_owned()),
         }
     }

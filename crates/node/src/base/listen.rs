@@ -26,6 +26,7 @@ use crate::Error;
 use crate::base::addresses::reached_by;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::log_limiter::LogLimiter;
+use crate::base::password_login::ConnectionLogin;
 use crate::base::warnings::WarningSubject;
 
 /// Size in bytes of the HTTP/2 connection preface (RFC 9113, section 3.4). An HTTP/1.1 request is
@@ -296,6 +297,7 @@ pub struct Origin {
     pub reached: Option<IpAddr>,
     /// The result of the TLS handshake.
     pub handshake: PeerCertificate,
+    pub(crate) login: ConnectionLogin,
 }
 
 /// A connection that holds a listener slot, has a handshake deadline and can be closed by the
@@ -304,6 +306,7 @@ pub struct Connection {
     stream: Incoming,
     uses_zero_copy: bool,
     handshake: PeerCertificate,
+    login: ConnectionLogin,
     listener: &'static str,
     lifecycle: Arc<Lifecycle>,
     /// Rate limiter for logging handshake failures.
@@ -347,6 +350,7 @@ impl Connection {
             reached: local.and_then(|local| reached_by(peer, local)),
             stream: Incoming::new(stream, listener.tls.as_ref(), &handshake),
             handshake,
+            login: ConnectionLogin::default(),
             listener: listener.key,
             lifecycle: Arc::clone(&lifecycle),
             failures: Arc::clone(&listener.failures),
@@ -382,6 +386,7 @@ impl Connection {
             listener: self.listener,
             reached: self.reached,
             handshake: self.handshake.clone(),
+            login: Arc::clone(&self.login),
         }
     }
 

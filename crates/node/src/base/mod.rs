@@ -13,6 +13,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod listen;
 pub(crate) mod log_limiter;
 pub(crate) mod metrics;
+pub(crate) mod password_login;
 pub(crate) mod supervisor;
 pub(crate) mod tasks;
 pub mod version;

@@ -13,6 +13,7 @@ use crate::access::{Source, User, Validity};
 use crate::base::activity::ClientKey;
 use crate::base::addresses::as_reached;
 use crate::base::listen::Origin;
+use crate::base::password_login::ConnectionLogin;
 
 /// Maximum concurrent disk reads of one stream or connection.
 const DISK_READS_MAX: usize = 4;
@@ -36,6 +37,8 @@ pub struct Caller {
     certificate_user: OnceLock<Arc<User>>,
     /// The authenticated user. Reauthentication cannot change the name.
     pub(super) login: ArcSwapOption<User>,
+    /// Set for gRPC, whose connections outlast a change of the password that each call repeats.
+    pub(super) connection_login: Option<ConnectionLogin>,
     /// Whether a broker is acting on its own behalf, with all permissions.
     pub(super) is_broker: bool,
     pub(super) disk_reads: Semaphore,
@@ -67,6 +70,7 @@ impl Caller {
                 .unwrap_or_default(),
             certificate_user: OnceLock::new(),
             login: ArcSwapOption::empty(),
+            connection_login: None,
             is_broker: false,
             disk_reads: Semaphore::new(DISK_READS_MAX),
         }
@@ -80,6 +84,14 @@ impl Caller {
     /// A client.
     pub fn client(origin: Option<&Origin>) -> Caller {
         Caller::new(origin, Via::Client)
+    }
+
+    /// One call of a gRPC client.
+    pub fn grpc(origin: Option<&Origin>) -> Caller {
+        Caller {
+            connection_login: origin.map(|origin| Arc::clone(&origin.login)),
+            ..Caller::client(origin)
+        }
     }
 
     /// A console user.

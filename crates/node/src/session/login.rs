@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use timberline_login::{Challenge, ClientFirst, Credential, LEEWAY_S, Mechanism, ScramError};
 use timberline_proto::error::ApiError;
-use timberline_proto::v1::{ScramCredential, ScramMechanism};
 
 use super::{Session, blocking};
 use crate::access::{Entry, LOGIN, User, Validity, unauthenticated};
 use crate::base::clock;
+use crate::base::password_login::PasswordLogin;
 
 /// Delay after a failed authentication, to slow down guessing.
 const FAILURE_DELAY: Duration = Duration::from_millis(300);
@@ -17,6 +17,8 @@ const FAILURE_DELAY: Duration = Duration::from_millis(300);
 /// A SCRAM exchange awaiting the client's proof.
 pub struct PendingScram {
     user: String,
+    /// `None` if the challenge is a decoy.
+    login: Option<Arc<PasswordLogin>>,
     challenge: Challenge,
 }
 
@@ -25,24 +27,6 @@ impl PendingScram {
     pub fn message(&self) -> &str {
         self.challenge.message()
     }
-}
-
-fn mechanism_of(mechanism: ScramMechanism) -> Option<Mechanism> {
-    match mechanism {
-        ScramMechanism::Sha256 => Some(Mechanism::Sha256),
-        ScramMechanism::Sha512 => Some(Mechanism::Sha512),
-        ScramMechanism::Unspecified => None,
-    }
-}
-
-fn credential_of(stored: &ScramCredential) -> Option<Credential> {
-    Some(Credential {
-        mechanism: mechanism_of(stored.mechanism())?,
-        iterations: stored.iterations,
-        salt: stored.salt.to_vec(),
-        stored_key: stored.stored_key.to_vec(),
-        server_key: stored.server_key.to_vec(),
-    })
 }
 
 impl Session {
@@ -70,13 +54,6 @@ impl Session {
         self.reject_now("", reason, self.node.access.is_enforced())
     }
 
-    fn credentials(&self, user: &str) -> Vec<Credential> {
-        let rights = self.node.metadata.acls();
-        let known = rights.access().users.get(user);
-        let stored = known.into_iter().flat_map(|user| &user.credentials);
-        stored.filter_map(credential_of).collect()
-    }
-
     /// Authenticates with a password. If `required` is set, a failure rejects the caller; otherwise
     /// it is only audited.
     ///
@@ -87,31 +64,46 @@ impl Session {
             let reason = "passwords are accepted over TLS only";
             return Err(self.reject_now(user, reason, required));
         }
-        let cache = &self.node.access.password_cache;
-        // Use the newest credential: Kafka's tools change the password for one mechanism only.
-        let stored = self.credentials(user).into_iter().next_back();
-        let knows = stored
-            .as_ref()
-            .is_some_and(|stored| cache.contains(stored, user, password));
-        if !knows {
-            let permit = self.node.access.hash_permits.acquire().await;
-            let (tried, password_tried) = (stored.clone(), password.to_owned());
-            let fits = blocking(move || match tried {
-                Some(stored) => stored.verify(&password_tried),
-                None => Credential::verify_decoy(&password_tried),
-            });
-            let fits = fits.await?;
-            drop(permit);
-            match (fits, &stored) {
-                (true, Some(stored)) => cache.remember(stored, user, password),
-                _ => {
-                    return Err(self
-                        .reject_after_delay(user, &ScramError::Wrong.to_string(), required)
-                        .await);
-                }
-            }
+        let (acls, connection) = (self.node.metadata.acls(), &self.caller.connection_login);
+        let current = PasswordLogin::of(acls.access(), user, None);
+        let earlier = connection.as_ref().and_then(|login| login.load_full());
+        let earlier = earlier.filter(|login| login.user == user && login.is_valid(acls.access()));
+        let mut candidates = Vec::from_iter(current.into_iter().chain(earlier));
+        candidates.dedup_by(|one, other| one.credential == other.credential);
+        let Some(login) = self.verify_password(candidates, password).await? else {
+            let reason = ScramError::Wrong.to_string();
+            return Err(self.reject_after_delay(user, &reason, required).await);
+        };
+        if let Some(connection) = connection {
+            connection.store(Some(Arc::clone(&login)));
         }
-        self.set_user(user, Validity::WhileUserExists)
+        self.set_user(user, Validity::WhileUserExists(login))
+    }
+
+    /// Returns a candidate whose credential matches the password.
+    async fn verify_password(
+        &self,
+        candidates: Vec<Arc<PasswordLogin>>,
+        password: &str,
+    ) -> Result<Option<Arc<PasswordLogin>>, ApiError> {
+        let cache = &self.node.access.password_cache;
+        let mut cached = candidates.iter();
+        if let Some(login) = cached.find(|one| cache.contains(&one.credential, &one.user, password))
+        {
+            return Ok(Some(Arc::clone(login)));
+        }
+        let _permit = self.node.access.hash_permits.acquire().await;
+        let tried = password.to_owned();
+        let verified = blocking(move || {
+            if candidates.is_empty() {
+                Credential::verify_decoy(&tried);
+            }
+            candidates
+                .into_iter()
+                .find(|one| one.credential.verify(&tried))
+        });
+        let verified = verified.await?;
+        Ok(verified.inspect(|login| cache.remember(&login.credential, &login.user, password)))
     }
 
     /// Starts SCRAM authentication with the client's first message.
@@ -130,13 +122,12 @@ impl Session {
             }
         };
         let rights = self.node.metadata.acls();
-        let stored = self.credentials(&first.user);
-        let stored = stored
-            .iter()
-            .find(|credential| credential.mechanism == mechanism);
+        let login = PasswordLogin::of(rights.access(), &first.user, Some(mechanism));
+        let stored = login.as_ref().map(|login| &login.credential);
         Ok(PendingScram {
             user: first.user.clone(),
             challenge: first.challenge(mechanism, stored, &rights.access().secret),
+            login,
         })
     }
 
@@ -149,9 +140,10 @@ impl Session {
         pending: PendingScram,
         proof: &[u8],
     ) -> Result<String, ApiError> {
-        match pending.challenge.finish(proof) {
-            Ok(own) => {
-                self.set_user(&pending.user, Validity::WhileUserExists)?;
+        let finished = pending.challenge.finish(proof);
+        match finished.and_then(|own| Ok((own, pending.login.ok_or(ScramError::Wrong)?))) {
+            Ok((own, login)) => {
+                self.set_user(&pending.user, Validity::WhileUserExists(login))?;
                 Ok(own)
             }
             Err(reason) => Err(self

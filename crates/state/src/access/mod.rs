@@ -16,7 +16,7 @@ use bytes::Bytes;
 pub use acl::{Acl, AclOperation, AclPattern, AclResource, CLUSTER};
 pub use permissions::{AccessRequest, AclIndex, Decision};
 pub use quota::{Entity, Flow, Limits, limit, quota_to_proto, read_quota};
-pub use user::{User, check_credential, check_name};
+pub use user::{Creation, User, check_credential, check_name};
 
 /// Maximum number of ACLs.
 pub const ACLS_MAX: usize = 50_000;

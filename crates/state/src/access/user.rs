@@ -1,5 +1,7 @@
 //! Users who log in with a password.
 
+use std::sync::Arc;
+
 use timberline_proto::error::ApiError;
 use timberline_proto::v1::{ScramCredential, ScramMechanism};
 
@@ -10,9 +12,27 @@ const ITERATIONS: std::ops::RangeInclusive<u32> = 4096..=16_384;
 const SALT_BYTES: std::ops::RangeInclusive<usize> = 1..=128;
 
 /// A user's SCRAM credentials, by mechanism.
-#[derive(Clone, Default, PartialEq)]
+#[derive(Clone, Default)]
 pub struct User {
     pub credentials: Vec<ScramCredential>,
+    pub creation: Creation,
+}
+
+impl PartialEq for User {
+    fn eq(&self, other: &User) -> bool {
+        self.credentials == other.credentials
+    }
+}
+
+/// Distinguishes a user from earlier and later users of the same name. Only clones are equal. It is
+/// not stored, so the users of a snapshot get new ones.
+#[derive(Clone, Debug, Default)]
+pub struct Creation(Arc<()>);
+
+impl PartialEq for Creation {
+    fn eq(&self, other: &Creation) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
 }
 
 impl std::fmt::Debug for User {

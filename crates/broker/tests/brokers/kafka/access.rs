@@ -286,6 +286,38 @@ async fn membership_requires_permission_on_the_group() {
 }
 
 #[tokio::test]
+async fn a_connection_outlasts_its_password_but_not_its_user() {
+    let broker = secured().await;
+    let (mut ann, mut root) = (log_in(&broker, "ann").await, log_in(&broker, "root").await);
+    let set = |key| alter_user_scram_credentials::Request {
+        upsertions: vec![alter_user_scram_credentials::ScramCredentialUpsertion {
+            name: "ann".to_owned(),
+            mechanism: 1,
+            iterations: 4096,
+            salt: vec![7; 16].into(),
+            salted_password: vec![key; 32].into(),
+        }],
+        ..Default::default()
+    };
+    let delete = |mechanism| alter_user_scram_credentials::Request {
+        deletions: vec![alter_user_scram_credentials::ScramCredentialDeletion {
+            name: "ann".to_owned(),
+            mechanism,
+        }],
+        ..Default::default()
+    };
+    for change in [delete(2), set(1)] {
+        assert_eq!(root.call(&change, 0).await.results[0].error_code, 0);
+    }
+    assert_eq!(ann.topic("orders").await.error_code, 0);
+    for change in [delete(1), set(2)] {
+        assert_eq!(root.call(&change, 0).await.results[0].error_code, 0);
+    }
+    ann.send(&metadata::Request::default(), 9).await;
+    assert_eq!(ann.frame().await, None);
+}
+
+#[tokio::test]
 async fn kafkas_tools_change_a_password() {
     let broker = secured().await;
     let change = |iterations| alter_user_scram_credentials::Request {

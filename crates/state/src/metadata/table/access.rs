@@ -23,10 +23,8 @@ impl Table {
             users.remove(&alter.name);
             return;
         }
-        let user = User {
-            credentials: alter.credentials.clone(),
-        };
-        users.insert(alter.name.clone(), user);
+        let user: &mut User = users.entry(alter.name.clone()).or_default();
+        user.credentials.clone_from(&alter.credentials);
     }
 
     pub(super) fn alter_acls(&mut self, alter: &pb::AlterAcls) -> Result<(), Rejected> {
