@@ -5,7 +5,9 @@ use std::path::Path;
 use std::process::Child;
 
 use tempfile::TempDir;
-use timberline_client::{Client, ClientOptions, ClientTls, Login, Reason};
+use timberline_client::{
+    Client, ClientOptions, ClientTls, Login, ProducerOptions, ProducerRecord, Reason,
+};
 
 use crate::access::{ClientIdentity, certificates, https_get, secured};
 use crate::harness::{Broker, CommandOutput, finish, spawn};
@@ -50,6 +52,15 @@ impl Secured {
         self.identity(("admin", ""))
             .run(&self.broker, &args, input)
             .ok()
+    }
+
+    async fn connect_as_app(&self) -> Client {
+        let ca = self.certificates.file("ca.pem");
+        let options = ClientOptions::default()
+            .bootstrap([self.broker.grpc()])
+            .tls(ClientTls::new(Some(Path::new(&ca)), None).unwrap())
+            .login(Login::new("app", "first"));
+        Client::connect(options).await.unwrap()
     }
 
     fn spawn_as_app(&self, line: &str) -> Child {
@@ -107,18 +118,29 @@ fn clients_outlast_a_password_change_but_not_their_user() {
 #[tokio::test]
 async fn an_idle_connection_does_not_pass_to_a_new_user_of_its_name() {
     let cluster = Secured::start();
-    let ca = cluster.certificates.file("ca.pem");
-    let options = ClientOptions::default()
-        .bootstrap([cluster.broker.grpc()])
-        .tls(ClientTls::new(Some(Path::new(&ca)), None).unwrap())
-        .login(Login::new("app", "first"));
-    let admin = Client::connect(options).await.unwrap().admin();
+    let admin = cluster.connect_as_app().await.admin();
     cluster.admin("user create app --password-stdin", "second");
     admin.describe_topic("t").await.unwrap();
     cluster.admin("user delete app", "");
     cluster.admin("user create app --password-stdin", "third");
     let refused = admin.describe_topic("t").await.unwrap_err();
     assert_eq!(refused.reason(), Some(Reason::Unauthenticated));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_producer_fails_with_the_cause_when_its_old_password_needs_a_new_connection() {
+    let mut cluster = Secured::start();
+    cluster.admin("acl add app write topic:t", "");
+    let client = cluster.connect_as_app().await;
+    let producer = client.producer(ProducerOptions::default()).await.unwrap();
+    let send = async || producer.send(ProducerRecord::value("t", "v")).await?.await;
+    send().await.unwrap();
+    cluster.admin("user create app --password-stdin", "second");
+    send().await.unwrap();
+    cluster.broker.stop();
+    cluster.broker.spawn(&[]);
+    let failed = send().await.unwrap_err();
+    assert_eq!(failed.reason(), Some(Reason::Unauthenticated), "{failed}");
 }
 
 #[test]

@@ -460,6 +460,41 @@ impl<B: Payload> Core<B> {
         self.fail_pending(slot, error, out);
     }
 
+    /// Fails the batches of a partition whose leader cannot be reached without a new login.
+    pub(crate) fn fail_stranded(
+        &mut self,
+        id: SlotId,
+        error: &Error,
+        now: Instant,
+        out: &mut Vec<Action<B>>,
+    ) {
+        let is_awaited = |one: &InFlight<B>| matches!(one.state, BatchState::Awaiting(_));
+        if !self.is_waiting_for_leader(id) || self.slots[id as usize].window.iter().any(is_awaited)
+        {
+            return;
+        }
+        while let Some(in_flight) = self.slots[id as usize].window.pop_front() {
+            self.slots[id as usize].broken = self.config.idempotent;
+            let is_rejected = matches!(in_flight.state, BatchState::Resend(Some(_)));
+            let Queued {
+                batch,
+                deadline,
+                timeout,
+            } = in_flight.queued;
+            // The broker's error would claim that the records were not written.
+            let error = match in_flight.possibly_written || !is_rejected {
+                true => Error::DeliveryTimeout {
+                    outcome_unknown: true,
+                    after: timeout.saturating_sub(deadline.saturating_duration_since(now)),
+                    last: error.to_string(),
+                },
+                false => error.clone(),
+            };
+            self.complete(batch, Err(error), out);
+        }
+        self.fail_pending(id, error, out);
+    }
+
     /// Fails the partition's batches that have no sequence number yet.
     fn fail_pending(&mut self, slot: SlotId, error: &Error, out: &mut Vec<Action<B>>) {
         while let Some(queued) = self.slots[slot as usize].pending.pop_front() {

@@ -74,6 +74,7 @@ impl Driver {
             }
             Err(error) => {
                 tracing::debug!(%error, %topic, "metadata not available");
+                self.check_login(&error);
                 self.serve_topic(topic);
                 self.locate_if_leader_unavailable(topic);
             }

@@ -101,6 +101,8 @@ pub(crate) struct Driver {
     stream_events: mpsc::Receiver<StreamEvent>,
     stream_event_sender: mpsc::Sender<StreamEvent>,
     init_backoff: Backoff,
+    /// Since when the brokers have refused every login.
+    refused_since: Option<Instant>,
     actions: Vec<Action<ClosedBatch>>,
 }
 
@@ -133,6 +135,7 @@ impl Driver {
             routes: Vec::new(),
             by_address: HashMap::new(),
             lookups: HashMap::new(),
+            refused_since: None,
             timers: BTreeSet::new(),
             commands,
             command_sender: to_self,

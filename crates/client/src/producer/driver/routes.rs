@@ -21,6 +21,8 @@ use crate::producer::stream::{self, EventKind, StreamEvent};
 
 /// If responses are overdue for this long, refresh metadata in case the broker lost leadership.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(500);
+/// How long a refused login is retried, because a broker may not know of a new password yet.
+const LOGIN_RETRY_TIME: Duration = Duration::from_secs(2);
 
 impl Driver {
     pub(super) fn transmit(&mut self, route: RouteId, correlation_id: u64, wire: Wire) {
@@ -116,6 +118,7 @@ impl Driver {
                 route.is_down = false;
                 route.watch = Some(ready.watch);
                 route.backoff.reset();
+                self.refused_since = None;
                 let hello = ready.hello;
                 let bound = |bytes: i64| usize::try_from(bytes).ok().filter(|&bytes| bytes > 0);
                 let largest = bound(hello.max_batch_bytes);
@@ -258,8 +261,37 @@ impl Driver {
         self.core.route_down(id, &error.to_string());
         self.routes[id as usize].is_down = true;
         self.publish_route_to_slots(id);
+        self.check_login(error);
         self.locate_route_topics(id);
         self.serve_all(false);
+    }
+
+    /// Fails the records that need a new connection, if `error` shows that none can log in.
+    pub(super) fn check_login(&mut self, error: &Error) {
+        if error.reason() != Some(Reason::Unauthenticated)
+            || self
+                .refused_since
+                .get_or_insert_with(Instant::now)
+                .elapsed()
+                < LOGIN_RETRY_TIME
+        {
+            return;
+        }
+        for slot in 0..self.slots.len() as SlotId {
+            if self
+                .core
+                .route_of(slot)
+                .is_some_and(|route| self.core.is_up(route))
+            {
+                continue;
+            }
+            for batch in self.slots[slot as usize].partition.take() {
+                self.enqueue(slot, batch);
+            }
+            self.core
+                .fail_stranded(slot, error, Instant::now(), &mut self.actions);
+            self.act();
+        }
     }
 
     fn publish_route_to_slots(&self, route: RouteId) {
