@@ -41,6 +41,7 @@ macro_rules! calls {
                     };
                     // Boxed, because the handler futures are large and only one runs.
                     match Box::pin($answer(&client, request, head.version)).await {
+                        Ok(_) if has_outlived_login(&client, &head) => Outcome::Close,
                         Ok(response) => {
                             let (version, id) = (head.version, head.correlation_id);
                             let pieces = frame::response::<Request>(&response, version, id);
@@ -216,6 +217,12 @@ pub(super) async fn begin(
             Err("unsupported API")
         }
     }
+}
+
+/// Whether the login has ended while a fetch was waiting. Clients expect that error only when they log in.
+fn has_outlived_login(client: &Client, head: &Head) -> bool {
+    [messages::fetch::API.key, messages::share_fetch::API.key].contains(&head.key)
+        && client.session.login_has_expired()
 }
 
 /// Queues an offset commit if this broker is the coordinator.

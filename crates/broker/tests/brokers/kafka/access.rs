@@ -14,6 +14,7 @@ use timberline_kafka::messages::{
 use timberline_login::{Mechanism, ScramClient};
 
 use super::Client;
+use super::client::from_offsets;
 use crate::e2e::support::TestBroker;
 
 fn enforce(config: &mut BrokerConfig) {
@@ -289,6 +290,7 @@ async fn membership_requires_permission_on_the_group() {
 async fn a_connection_outlasts_its_password_but_not_its_user() {
     let broker = secured().await;
     let (mut ann, mut root) = (log_in(&broker, "ann").await, log_in(&broker, "root").await);
+    let mut waiting = log_in(&broker, "ann").await;
     let set = |key| alter_user_scram_credentials::Request {
         upsertions: vec![alter_user_scram_credentials::ScramCredentialUpsertion {
             name: "ann".to_owned(),
@@ -310,11 +312,15 @@ async fn a_connection_outlasts_its_password_but_not_its_user() {
         assert_eq!(root.call(&change, 0).await.results[0].error_code, 0);
     }
     assert_eq!(ann.topic("orders").await.error_code, 0);
+    let mut fetch = from_offsets("orders", &[(0, 0)]);
+    (fetch.max_wait_ms, fetch.min_bytes) = (3_000, 1);
+    waiting.send(&fetch, 12).await;
     for change in [delete(1), set(2)] {
         assert_eq!(root.call(&change, 0).await.results[0].error_code, 0);
     }
     ann.send(&metadata::Request::default(), 9).await;
     assert_eq!(ann.frame().await, None);
+    assert_eq!(waiting.frame().await, None);
 }
 
 #[tokio::test]
