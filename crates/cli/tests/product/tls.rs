@@ -252,6 +252,13 @@ fn a_running_cluster_moves_to_tls_between_its_brokers() {
         trio.restart(3, &environment);
         wait_for(expected, || trio.log(1).contains(expected).then_some(()));
     }
+    // A new broker learns of the likely cause too.
+    trio.kill(3);
+    fs::remove_dir_all(trio.data_dir(3)).unwrap();
+    trio.restart(3, &certs.other_server("shop", &[("PEER", "required")]));
+    wait_for("the hint", || {
+        trio.log(3).contains("tls.peer_names").then_some(())
+    });
 }
 
 #[test]

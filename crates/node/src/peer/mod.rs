@@ -749,7 +749,10 @@ async fn call<R>(
     ) -> Result<tonic::Response<R>, tonic::Status>,
 ) -> Result<R, ApiError> {
     let work = async {
-        let connection = match ready.filter(|connection| !connection.is_closed()) {
+        let ready = ready.filter(|connection| !connection.is_closed());
+        // In TLS 1.3, a server refuses a client's certificate only after the client's handshake.
+        let may_be_refused = ready.is_none() && tls.is_some();
+        let connection = match ready {
             Some(connection) => connection,
             None => Connection::open(address, None, ConnectionKind::Bulk, tls, &Arc::default())
                 .await
@@ -767,6 +770,14 @@ async fn call<R>(
                 // An error without a reason comes from the network, not from the broker.
                 Err(match error.code {
                     _ if error.reason.is_some() => error,
+                    tonic::Code::Unknown | tonic::Code::Unavailable | tonic::Code::Cancelled
+                        if may_be_refused =>
+                    {
+                        unreachable(
+                            address,
+                            "it closed the connection after the TLS handshake; its tls.peer_names or tls.ca_file may exclude this broker's certificate, as its log would say",
+                        )
+                    }
                     tonic::Code::Unknown | tonic::Code::Unavailable => {
                         unreachable(address, error.message)
                     }
