@@ -15,8 +15,9 @@ use timberline_record::{BatchBuilder, BatchOptions, Codec, Header, Limits, Times
 use crate::error::{Error, Result};
 use crate::options::ProducerOptions;
 use crate::producer::accumulator::batch::ClosedBatch;
+use crate::producer::audience::Sender;
 use crate::producer::core::SlotId;
-use crate::producer::delivery::{Completion, Delivery, Sender};
+use crate::producer::delivery::{Completion, Delivery};
 use crate::producer::partitioner;
 
 /// The number of partitions that are compared when keyless records switch. This bounds the cost of
@@ -79,8 +80,8 @@ struct Accumulator {
 
 #[derive(Debug)]
 struct OpenBatch {
-    /// The clone that has appended the last record.
-    last_sender: Option<usize>,
+    /// The clone and the task that have appended the last record.
+    last_sender: Option<(usize, Option<tokio::task::Id>)>,
     builder: BatchBuilder,
     completion: Arc<Completion>,
     reserved: usize,
@@ -277,8 +278,9 @@ impl Partition {
             return Ok(Appended::Rejected(error, announce));
         }
         open.reserved += reserved;
-        if open.last_sender.replace(sender.id()) != Some(sender.id()) {
-            open.completion.add_sender(sender);
+        let caller = sender.caller();
+        if open.last_sender.replace(caller) != Some(caller) {
+            open.completion.audience.lock().add(sender);
         }
         let delivery = Delivery::new(open.completion.clone(), index, timestamp_ms);
         self.waiting_bytes.fetch_add(reserved, Ordering::Relaxed);

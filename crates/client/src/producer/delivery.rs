@@ -4,12 +4,13 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
+use crate::producer::audience::Audience;
 
 /// Where a record was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,20 +45,8 @@ pub(crate) struct Completion {
     failed: AtomicU32,
     /// The number of failed records whose [`Delivery`] has returned the error.
     read: AtomicU32,
-    /// Whether `flush` or `close` has returned an error that covers this batch.
-    is_reported: AtomicBool,
-    /// The clones with records in the batch whose own `flush` has not returned its failure.
-    untold: Mutex<Vec<Weak<()>>>,
-}
-
-/// Identifies one clone of a producer.
-#[derive(Debug, Default)]
-pub(crate) struct Sender(Arc<()>);
-
-impl Sender {
-    pub(crate) fn id(&self) -> usize {
-        Arc::as_ptr(&self.0).addr()
-    }
+    /// Who is told if records fail without their deliveries being read.
+    pub(crate) audience: Mutex<Audience>,
 }
 
 #[derive(Debug, Default)]
@@ -146,8 +135,7 @@ impl Completion {
             waiting: Mutex::default(),
             failed: AtomicU32::new(0),
             read: AtomicU32::new(0),
-            is_reported: AtomicBool::new(false),
-            untold: Mutex::default(),
+            audience: Mutex::default(),
         })
     }
 
@@ -219,38 +207,10 @@ impl Completion {
         self.failed.load(Ordering::SeqCst) > 0
     }
 
-    pub(crate) fn add_sender(&self, sender: &Sender) {
-        let mut untold = self.untold.lock();
-        untold.retain(|known| known.strong_count() > 0);
-        if untold
-            .iter()
-            .all(|known| known.as_ptr().addr() != sender.id())
-        {
-            untold.push(Arc::downgrade(&sender.0));
-        }
-    }
-
-    /// Who must still learn of a failure: the existing clones that have sent the records, and `None`
-    /// for any clone.
-    pub(crate) fn audience(&self) -> Vec<Option<usize>> {
-        let is_final = self.outcome.get().is_some();
-        if is_final && self.read.load(Ordering::SeqCst) >= self.failed.load(Ordering::SeqCst) {
-            return Vec::new();
-        }
-        let untold = self.untold.lock();
-        let senders = untold.iter().filter(|sender| sender.strong_count() > 0);
-        let anyone = (!self.is_reported.load(Ordering::SeqCst)).then_some(None);
-        senders
-            .map(|sender| Some(sender.as_ptr().addr()))
-            .chain(anyone)
-            .collect()
-    }
-
-    pub(crate) fn set_reported(&self, to: &Sender) {
-        self.untold
-            .lock()
-            .retain(|sender| sender.as_ptr().addr() != to.id());
-        self.is_reported.store(true, Ordering::SeqCst);
+    /// Whether the deliveries have returned every failure, and no further record can fail.
+    pub(crate) fn is_read(&self) -> bool {
+        self.outcome.get().is_some()
+            && self.read.load(Ordering::SeqCst) >= self.failed.load(Ordering::SeqCst)
     }
 }
 

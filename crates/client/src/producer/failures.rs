@@ -6,12 +6,15 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::error::Result;
-use crate::producer::delivery::{Completion, Sender};
+use crate::producer::audience::{Party, Sender};
+use crate::producer::delivery::Completion;
 
 /// The length at which the list is first pruned.
 const PRUNE_AT_MIN: usize = 16;
+/// The length above which failures are dropped that only their tasks have not been told of.
+const BATCHES_MAX: usize = 1024;
 
-/// The list is bounded by the number of deliveries and clones that the application holds.
+/// The list is bounded by [`BATCHES_MAX`], and by the deliveries and clones that the application holds.
 #[derive(Default)]
 pub(crate) struct Failures(Mutex<List>);
 
@@ -24,17 +27,24 @@ struct List {
 
 impl List {
     fn prune(&mut self) {
-        let mut covered = HashSet::new();
+        let mut covered = HashSet::<Party>::new();
+        let mut excess = self.batches.len().saturating_sub(BATCHES_MAX);
         self.batches.retain(|batch| {
-            let audience = batch.audience();
-            if Arc::strong_count(batch) > 1 {
-                return !audience.is_empty();
+            let audience = batch.audience.lock();
+            if batch.is_read() || Arc::strong_count(batch) > 1 {
+                return !batch.is_read() && audience.untold().next().is_some();
             }
             // Once no delivery or flush refers to a batch, only a later flush can report it. That
             // flush returns one error, so the oldest such batch stands for all.
-            let before = covered.len();
-            covered.extend(audience);
-            covered.len() > before
+            let untold = audience.untold().filter(|party| !covered.contains(party));
+            let untold = Vec::from_iter(untold);
+            // Nothing tells whether a task has ended, so the oldest are given up.
+            if excess > 0 && untold.iter().all(|party| matches!(party, Party::Task(_))) {
+                excess -= 1;
+                return false;
+            }
+            covered.extend(&untold);
+            !untold.is_empty()
         });
         self.prune_at = self.batches.len() * 2;
     }
@@ -71,17 +81,17 @@ pub(crate) struct Flushed {
 }
 
 impl Flushed {
-    /// Returns the first failure, after which this clone knows of all. The caller must not wait before it
+    /// Returns the first failure, after which this caller knows of all. It must not wait before it
     /// returns the result, or a cancellation would lose it.
     pub(crate) fn report(self, to: &Sender) -> Result<()> {
-        let is_addressed = |audience: Option<usize>| audience.is_none_or(|id| id == to.id());
-        let earlier = self.earlier.iter();
-        let earlier = earlier.filter(|batch| batch.audience().into_iter().any(is_addressed));
+        let earlier = self.earlier.iter().filter(|batch| {
+            !batch.is_read() && batch.audience.lock().untold().any(|party| to.is(party))
+        });
         let mut first = None;
         for batch in earlier.chain(&self.pending) {
             if let Some(error) = batch.failure() {
                 first.get_or_insert(error);
-                batch.set_reported(to);
+                batch.audience.lock().tell(to);
             }
         }
         first.cloned().map_or(Ok(()), Err)
@@ -144,7 +154,7 @@ mod tests {
         let (failures, clones) = (Failures::default(), <[Sender; 3]>::default());
         for number in 0..1000 {
             let batch = Completion::new(0);
-            batch.add_sender(&clones[number / 500]);
+            batch.audience.lock().add(&clones[number / 500]);
             failures.add(&batch);
             batch.complete(Part::whole(1), Err(error(number)));
         }
@@ -157,6 +167,23 @@ mod tests {
             assert_eq!(flush(&failures).report(&clones[clone]), Ok(()));
         }
         assert!(failures.unknown().is_empty());
+    }
+
+    #[tokio::test]
+    async fn tasks_that_never_flush_take_bounded_memory() {
+        let failures = Arc::new(Failures::default());
+        for number in 0..3 * BATCHES_MAX {
+            let failures = Arc::clone(&failures);
+            let task = tokio::spawn(async move {
+                let batch = Completion::new(0);
+                batch.audience.lock().add(&Sender::default());
+                failures.add(&batch);
+                batch.complete(Part::whole(1), Err(error(number)));
+            });
+            task.await.unwrap();
+        }
+        assert_eq!(failures.unknown().len(), BATCHES_MAX);
+        assert_eq!(flush(&failures).report(&Sender::default()), Err(error(0)));
     }
 
     #[test]

@@ -10,6 +10,7 @@
 //! not block it.
 
 mod accumulator;
+mod audience;
 pub(crate) mod core;
 mod delayed;
 mod delivery;
@@ -43,14 +44,14 @@ use shared::Shared;
 /// as long as the runtime is running.
 pub struct Producer {
     handle: Arc<Handle>,
-    sender: delivery::Sender,
+    sender: audience::Sender,
 }
 
 impl Clone for Producer {
     fn clone(&self) -> Producer {
         Producer {
             handle: Arc::clone(&self.handle),
-            sender: delivery::Sender::default(),
+            sender: audience::Sender::default(),
         }
     }
 }
@@ -93,7 +94,7 @@ impl Producer {
                 shared,
                 delay_topics: Default::default(),
             }),
-            sender: delivery::Sender::default(),
+            sender: audience::Sender::default(),
         }
     }
 
@@ -177,8 +178,8 @@ impl Producer {
     ///
     /// # Errors
     /// The first failure among the records sent before this call, by any clone. A failure is omitted
-    /// if the record's [`Delivery`] or an earlier `flush` had already reported it. For the clone
-    /// that sent the record, only its own `flush` counts, so give each task a clone.
+    /// if the record's [`Delivery`] or an earlier `flush` had already reported it. For the task
+    /// and the clone that sent the record, only their own `flush` counts.
     pub async fn flush(&self) -> Result<()> {
         self.handle.shared.flush().await?.report(&self.sender)
     }

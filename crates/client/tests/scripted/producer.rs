@@ -692,6 +692,18 @@ async fn flush_reports_an_earlier_failure_unless_it_was_read() {
         assert_eq!(with_timeout(clone.flush()).await, Ok(()));
     }
 
+    // Nor if the tasks share one clone.
+    let (shared, oversized) = (std::sync::Arc::new(task), oversized());
+    let task = tokio::spawn(async move {
+        drop(shared.send(oversized).await.unwrap());
+        let other = std::sync::Arc::clone(&shared);
+        let first = tokio::spawn(async move { other.flush().await })
+            .await
+            .unwrap();
+        [first, shared.flush().await, shared.flush().await].map(|flushed| flushed.is_ok())
+    });
+    assert_eq!(with_timeout(task).await.unwrap(), [false, false, true]);
+
     let _unread = failed(&producer.clone()).await;
     assert!(with_timeout(producer.close()).await.is_err());
 }
