@@ -77,6 +77,7 @@ pub(super) async fn run(
         received_at: Instant::now(),
         starting_since: None,
         current_batch: None,
+        has_gap: false,
         signals: &mut signals,
         args,
     };
@@ -200,6 +201,8 @@ struct Member<'a> {
     starting_since: Option<Instant>,
     /// The topic, partition and first offset of the records being printed.
     current_batch: Option<(Arc<str>, i32, i64)>,
+    /// Whether records were deleted before the group had read them.
+    has_gap: bool,
     signals: &'a mut Signals,
     args: &'a ConsumeArgs,
 }
@@ -214,7 +217,7 @@ impl Member<'_> {
                 Event::Signal(signal) => return Ok(End::Interrupted(signal)),
             }
         }
-        Ok(End::Complete)
+        End::complete_unless(self.has_gap)
     }
 
     /// Leaves the group, first rewinding to any batch that could not be printed.
@@ -333,6 +336,7 @@ impl Member<'_> {
                 high_watermark,
             } => {
                 let at = TopicPartition::new(&**topic, partition);
+                self.has_gap |= offset < log_start;
                 match offset < log_start {
                     true => warn_of_deletion(&at, offset, log_start),
                     false => warn(&format!(

@@ -176,6 +176,15 @@ enum End {
 }
 
 impl End {
+    /// The end of a bounded read that has reached its bound.
+    fn complete_unless(has_gap: bool) -> Result<End, Failure> {
+        let gap = "the output is incomplete, because records were deleted before they were read";
+        match has_gap {
+            true => Err(Failure::failed(gap)),
+            false => Ok(End::Complete),
+        }
+    }
+
     /// Adds the result of the last write. A signal may also have ended the output's reader.
     fn and_flushed(self, flushed: io::Result<()>) -> Result<End, Failure> {
         match (self, flushed.map_err(Failure::from)) {
@@ -438,12 +447,7 @@ impl Reading<'_> {
                 Err(error) => self.skip_unreadable(error).await?,
             }
         }
-        match self.has_gap {
-            true => Err(Failure::failed(
-                "the output is incomplete, because records were deleted before they were read",
-            )),
-            false => Ok(End::Complete),
-        }
+        End::complete_unless(self.has_gap)
     }
 
     async fn wait(&mut self) -> Result<Event, Failure> {
