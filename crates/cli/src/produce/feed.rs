@@ -155,6 +155,9 @@ impl FeedState {
             (0, _) => failure.next("Nothing was committed."),
             (_, true) => {
                 let next = open_since.unwrap_or_else(|| self.next_line());
+                if let Some(advice) = self.partly_committed(next, outcomes) {
+                    return failure.next(advice);
+                }
                 failure.next(format!(
                     "The lines before {next} are committed: resume with `--from-line {next}`."
                 ))
@@ -163,6 +166,14 @@ impl FeedState {
                 failure.next(format!("{} committed before.", count(committed, "piece")))
             }
         }
+    }
+
+    /// The advice for a line with several records, of which only some are committed.
+    fn partly_committed(&self, line: u64, outcomes: &Outcomes) -> Option<String> {
+        let records = count(outcomes.acknowledged, "record");
+        self.abort.as_ref()?.has_committed_from(line).then(|| format!(
+            "This run has committed {records}, including some of line {line}: remove them from the input before you run it again."
+        ))
     }
 
     /// The error for an uncommitted transaction, with a resume hint.
@@ -179,7 +190,10 @@ impl FeedState {
         };
         let failure = Failure::from(first.error.clone()).while_doing(&message);
         Some(match (is_line_input, first.error.outcome_unknown()) {
-            (true, false) => with_resume_hint(failure, first.tag),
+            (true, false) => match self.partly_committed(first.tag, outcomes) {
+                Some(advice) => failure.also(&advice),
+                None => with_resume_hint(failure, first.tag),
+            },
             (true, true) => failure.also(&undecided_transaction("line", first.tag)),
             (false, _) => failure,
         })

@@ -42,6 +42,8 @@ pub(super) struct Abort {
     signal: Notify,
     /// The first line or chunk of the open transaction, or 0 if everything is committed.
     open_since: AtomicU64,
+    /// The line of the last committed record, or 0.
+    committed_line: AtomicU64,
     /// The open transaction may be committed, even if an abort is requested.
     is_committing: AtomicBool,
 }
@@ -64,6 +66,11 @@ impl Abort {
 
     pub(super) fn is_committing(&self) -> bool {
         self.is_committing.load(Ordering::SeqCst)
+    }
+
+    /// Whether a record on this line is committed, so that resuming there would repeat it.
+    pub(super) fn has_committed_from(&self, line: u64) -> bool {
+        self.committed_line.load(Ordering::SeqCst) >= line
     }
 
     /// The first line or chunk that was sent but not committed.
@@ -184,6 +191,7 @@ struct Writer {
 /// Record and byte counts of a transaction.
 #[derive(Default)]
 struct Written {
+    last_line: u64,
     records: u64,
     bytes: u64,
 }
@@ -202,6 +210,9 @@ impl Writer {
             };
             match committed {
                 Ok(true) => {
+                    abort
+                        .committed_line
+                        .store(written.last_line, Ordering::SeqCst);
                     abort.open_since.store(0, Ordering::SeqCst);
                     outcomes.acknowledged += written.records;
                     outcomes.acknowledged_bytes += written.bytes;
@@ -244,7 +255,8 @@ async fn write(
     written: &mut Written,
 ) -> Result<bool, Error> {
     let mut next = Some(first);
-    while let Some((record, _)) = next.take() {
+    while let Some((record, line)) = next.take() {
+        written.last_line = line;
         let bytes = record.value.as_ref().map_or(0, |value| value.len() as u64);
         written.records += 1;
         written.bytes += bytes;

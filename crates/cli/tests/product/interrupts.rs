@@ -194,6 +194,19 @@ fn an_export_fails_if_its_records_are_deleted_meanwhile() {
 }
 
 #[test]
+fn a_partly_committed_line_gets_no_advice_to_send_it_again() {
+    let broker = with_records(Broker::start(), "");
+    let import = words("produce t --format json --transactional-id i --commit-every 2");
+    let cut = r#"[{"value":"1"},{"value":"2"},{"value":"3"}"#;
+    let ran = broker
+        .run_with(&import, cut)
+        .fails(1, &["committed 2 records, including some of line 1"]);
+    assert!(!ran.err.contains("--from-line"), "{ran:?}");
+    let read = broker.run(&words("consume t --until-end --committed")).ok();
+    assert_eq!(read.out, "1\n2\n");
+}
+
+#[test]
 fn an_existing_group_skips_no_retained_record() {
     let broker = with_records(Broker::start(), "old\n");
     let job = || broker.run(&words("consume t -g report --from end --until-end"));
@@ -201,7 +214,7 @@ fn an_existing_group_skips_no_retained_record() {
     broker.run_with(&words("produce t"), "1\n2\n3\n").ok();
     broker.run(&words("topic trim t --before 3 --yes")).ok();
     let ran = job().fails(
-        0,
+        1,
         &["t/0: the records from 1 to 3 were deleted before they were read"],
     );
     assert_eq!(ran.out, "3\n");
