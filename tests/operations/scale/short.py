@@ -41,6 +41,8 @@ def catch_up_keeps_to_the_rate_and_gains_on_faster_producers() -> None:
         cluster.fill("t", 8 * MIB)
         # The cluster counts as healthy until the leader's next check of its followers.
         wait_for("the follower's lag", lambda: 3 not in cluster.partitions("t")[0]["in_sync"])
+        # Only entries that were committed two checks ago are throttled, and nothing reports those checks.
+        time.sleep(3)
         with closing(Load(cluster, [("t", 0)], 2 * MIB)) as load:
             began = time.monotonic()
             cluster.start()
