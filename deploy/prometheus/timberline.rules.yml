@@ -170,7 +170,7 @@ groups:
           runbook_url: docs/runbook/CertificateExpires.md
 
       - alert: TimberlineCertificateRefused
-        expr: timberline_certificate_refused == 1
+        expr: timberline_certificate_refused > 0
         for: 5m
         labels:
           severity: warning
