@@ -122,6 +122,13 @@ struct Queued<B> {
     timeout: Duration,
 }
 
+impl<B> InFlight<B> {
+    /// Whether any attempt may have written the batch.
+    fn is_outcome_unknown(&self) -> bool {
+        self.possibly_written || !matches!(self.state, BatchState::Resend(Some(_)))
+    }
+}
+
 enum BatchState {
     /// The batch was sent on this stream and awaits a response.
     Awaiting(RouteId),
@@ -475,14 +482,14 @@ impl<B: Payload> Core<B> {
         }
         while let Some(in_flight) = self.slots[id as usize].window.pop_front() {
             self.slots[id as usize].broken = self.config.idempotent;
-            let is_rejected = matches!(in_flight.state, BatchState::Resend(Some(_)));
+            let outcome_unknown = in_flight.is_outcome_unknown();
             let Queued {
                 batch,
                 deadline,
                 timeout,
             } = in_flight.queued;
             // The broker's error would claim that the records were not written.
-            let error = match in_flight.possibly_written || !is_rejected {
+            let error = match outcome_unknown {
                 true => Error::DeliveryTimeout {
                     outcome_unknown: true,
                     after: timeout.saturating_sub(deadline.saturating_duration_since(now)),
@@ -600,9 +607,9 @@ impl<B: Payload> Core<B> {
                     .outstanding
                     .remove(&in_flight.queued.batch);
             }
-            let rejected = matches!(in_flight.state, BatchState::Resend(Some(_)));
+            let outcome_unknown = in_flight.is_outcome_unknown();
             slot.broken = self.config.idempotent;
-            expired.push((in_flight.queued, in_flight.possibly_written || !rejected));
+            expired.push((in_flight.queued, outcome_unknown));
         }
         let late = |queued: &Queued<B>| queued.deadline <= now;
         while let Some(at) = slot.pending.iter().position(late) {
