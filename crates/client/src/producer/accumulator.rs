@@ -15,10 +15,10 @@ use timberline_record::{BatchBuilder, BatchOptions, Codec, Header, Limits, Times
 use crate::error::{Error, Result};
 use crate::options::ProducerOptions;
 use crate::producer::accumulator::batch::ClosedBatch;
-use crate::producer::audience::Sender;
 use crate::producer::core::SlotId;
 use crate::producer::delivery::{Completion, Delivery};
 use crate::producer::partitioner;
+use crate::producer::recipients::Sender;
 
 /// The number of partitions that are compared when keyless records switch. This bounds the cost of
 /// a switch in a topic with thousands of partitions.
@@ -280,7 +280,7 @@ impl Partition {
         open.reserved += reserved;
         let caller = sender.caller();
         if open.last_sender.replace(caller) != Some(caller) {
-            open.completion.audience.lock().add(sender);
+            open.completion.recipients.lock().add(sender);
         }
         let delivery = Delivery::new(open.completion.clone(), index, timestamp_ms);
         self.waiting_bytes.fetch_add(reserved, Ordering::Relaxed);

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
-use crate::producer::audience::Audience;
+use crate::producer::recipients::Recipients;
 
 /// Where a record was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,8 +45,8 @@ pub(crate) struct Completion {
     failed: AtomicU32,
     /// The number of failed records whose [`Delivery`] has returned the error.
     read: AtomicU32,
-    /// Who is told if records fail without their deliveries being read.
-    pub(crate) audience: Mutex<Audience>,
+    /// The callers of `flush` that must receive a failure that no delivery has returned.
+    pub(crate) recipients: Mutex<Recipients>,
 }
 
 #[derive(Debug, Default)]
@@ -135,7 +135,7 @@ impl Completion {
             waiting: Mutex::default(),
             failed: AtomicU32::new(0),
             read: AtomicU32::new(0),
-            audience: Mutex::default(),
+            recipients: Mutex::default(),
         })
     }
 

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::error::Result;
-use crate::producer::audience::{Party, Sender};
 use crate::producer::delivery::Completion;
+use crate::producer::recipients::{Recipient, Sender};
 
 /// The length at which the list is first pruned.
 const PRUNE_AT_MIN: usize = 16;
-/// The length above which failures are dropped that only their tasks have not been told of.
+/// Above this length, failures whose only remaining recipients are tasks are dropped.
 const BATCHES_MAX: usize = 1024;
 
 /// The list is bounded by [`BATCHES_MAX`], and by the deliveries and clones that the application holds.
@@ -27,24 +27,33 @@ struct List {
 
 impl List {
     fn prune(&mut self) {
-        let mut covered = HashSet::<Party>::new();
+        let mut covered = HashSet::<Recipient>::new();
         let mut excess = self.batches.len().saturating_sub(BATCHES_MAX);
         self.batches.retain(|batch| {
-            let audience = batch.audience.lock();
-            if batch.is_read() || Arc::strong_count(batch) > 1 {
-                return !batch.is_read() && audience.untold().next().is_some();
+            if batch.is_read() {
+                return false;
+            }
+            let recipients = batch.recipients.lock();
+            if Arc::strong_count(batch) > 1 {
+                return recipients.pending().next().is_some();
             }
             // Once no delivery or flush refers to a batch, only a later flush can report it. That
             // flush returns one error, so the oldest such batch stands for all.
-            let untold = audience.untold().filter(|party| !covered.contains(party));
-            let untold = Vec::from_iter(untold);
-            // Nothing tells whether a task has ended, so the oldest are given up.
-            if excess > 0 && untold.iter().all(|party| matches!(party, Party::Task(_))) {
+            let pending = recipients
+                .pending()
+                .filter(|recipient| !covered.contains(recipient));
+            let pending = Vec::from_iter(pending);
+            // The producer cannot detect that a task has ended, so it drops the oldest such failures.
+            if excess > 0
+                && pending
+                    .iter()
+                    .all(|recipient| matches!(recipient, Recipient::Task(_)))
+            {
                 excess -= 1;
                 return false;
             }
-            covered.extend(&untold);
-            !untold.is_empty()
+            covered.extend(&pending);
+            !pending.is_empty()
         });
         self.prune_at = self.batches.len() * 2;
     }
@@ -85,13 +94,18 @@ impl Flushed {
     /// returns the result, or a cancellation would lose it.
     pub(crate) fn report(self, to: &Sender) -> Result<()> {
         let earlier = self.earlier.iter().filter(|batch| {
-            !batch.is_read() && batch.audience.lock().untold().any(|party| to.is(party))
+            !batch.is_read()
+                && batch
+                    .recipients
+                    .lock()
+                    .pending()
+                    .any(|recipient| to.is(recipient))
         });
         let mut first = None;
         for batch in earlier.chain(&self.pending) {
             if let Some(error) = batch.failure() {
                 first.get_or_insert(error);
-                batch.audience.lock().tell(to);
+                batch.recipients.lock().mark_reported(to);
             }
         }
         first.cloned().map_or(Ok(()), Err)
@@ -154,7 +168,7 @@ mod tests {
         let (failures, clones) = (Failures::default(), <[Sender; 3]>::default());
         for number in 0..1000 {
             let batch = Completion::new(0);
-            batch.audience.lock().add(&clones[number / 500]);
+            batch.recipients.lock().add(&clones[number / 500]);
             failures.add(&batch);
             batch.complete(Part::whole(1), Err(error(number)));
         }
@@ -176,7 +190,7 @@ mod tests {
             let failures = Arc::clone(&failures);
             let task = tokio::spawn(async move {
                 let batch = Completion::new(0);
-                batch.audience.lock().add(&Sender::default());
+                batch.recipients.lock().add(&Sender::default());
                 failures.add(&batch);
                 batch.complete(Part::whole(1), Err(error(number)));
             });

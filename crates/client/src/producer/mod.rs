@@ -2,15 +2,14 @@
 //!
 //! [`Producer::send`] encodes a record directly into its partition's open batch (`accumulator`).
 //! The `driver` task closes batches, sends them on one `stream` per broker and reports outcomes
-//! (`delivery`, `failures`). The I/O-free state machine in `core` decides when to send, retry and fail, and
-//! documents those rules.
+//! (`delivery`, `failures`, `recipients`). The I/O-free state machine in `core` decides when to send,
+//! retry and fail, and documents those rules.
 //!
 //! A record that times out before its batch gets a sequence number was not written. After that, its
 //! outcome is unknown, and the partition continues under a new epoch so that the sequence gap does
 //! not block it.
 
 mod accumulator;
-mod audience;
 pub(crate) mod core;
 mod delayed;
 mod delivery;
@@ -18,6 +17,7 @@ mod driver;
 mod failures;
 mod observer;
 mod partitioner;
+mod recipients;
 mod record;
 mod shared;
 mod stream;
@@ -44,14 +44,14 @@ use shared::Shared;
 /// as long as the runtime is running.
 pub struct Producer {
     handle: Arc<Handle>,
-    sender: audience::Sender,
+    sender: recipients::Sender,
 }
 
 impl Clone for Producer {
     fn clone(&self) -> Producer {
         Producer {
             handle: Arc::clone(&self.handle),
-            sender: audience::Sender::default(),
+            sender: recipients::Sender::default(),
         }
     }
 }
@@ -94,7 +94,7 @@ impl Producer {
                 shared,
                 delay_topics: Default::default(),
             }),
-            sender: audience::Sender::default(),
+            sender: recipients::Sender::default(),
         }
     }
 

@@ -1,7 +1,9 @@
-//! Who must learn of a batch's failure from `flush` or `close`.
+//! Tracks the callers to which `flush` or `close` must still report a batch's failure. The failures
+//! themselves are in `failures`.
 //!
-//! One report satisfies only the caller that gets it. Otherwise, a task that shares the producer would
-//! get `Ok` for its lost record, because another task has flushed first.
+//! **Invariant.** A report to one caller does not count for the clones and tasks that sent the records.
+//! Otherwise, a task that shares the producer would get `Ok` for its lost record after another task's
+//! flush.
 
 use std::sync::{Arc, Weak};
 
@@ -13,9 +15,9 @@ pub(crate) struct Sender(Arc<()>);
 
 /// A caller of `flush`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Party {
-    /// Whoever calls first, because the senders may never call.
-    Anyone,
+pub(crate) enum Recipient {
+    /// The next caller, because the clone or task that sent the record may never flush.
+    AnyCaller,
     Clone(usize),
     Task(task::Id),
 }
@@ -26,42 +28,42 @@ impl Sender {
         (Arc::as_ptr(&self.0).addr(), task::try_id())
     }
 
-    pub(crate) fn is(&self, party: Party) -> bool {
-        match party {
-            Party::Anyone => true,
-            Party::Clone(clone) => clone == self.caller().0,
-            Party::Task(id) => Some(id) == self.caller().1,
+    pub(crate) fn is(&self, recipient: Recipient) -> bool {
+        match recipient {
+            Recipient::AnyCaller => true,
+            Recipient::Clone(clone) => clone == self.caller().0,
+            Recipient::Task(id) => Some(id) == self.caller().1,
         }
     }
 }
 
-/// The parties that have not been told. Has at most one clone and one task for each record.
+/// The callers that have not received the failure. Has at most one clone and one task for each record.
 #[derive(Debug, Default)]
-pub(crate) struct Audience {
-    is_anyone_told: bool,
+pub(crate) struct Recipients {
+    is_reported: bool,
     clones: Vec<Weak<()>>,
     tasks: Vec<task::Id>,
 }
 
-impl Audience {
+impl Recipients {
     pub(crate) fn add(&mut self, sender: &Sender) {
         self.clones.push(Arc::downgrade(&sender.0));
         self.tasks.extend(task::try_id());
     }
 
-    pub(crate) fn untold(&self) -> impl Iterator<Item = Party> {
+    pub(crate) fn pending(&self) -> impl Iterator<Item = Recipient> {
         let clones = self.clones.iter().filter(|clone| clone.strong_count() > 0);
-        let clones = clones.map(|clone| Party::Clone(clone.as_ptr().addr()));
-        let anyone = (!self.is_anyone_told).then_some(Party::Anyone);
-        anyone
+        let clones = clones.map(|clone| Recipient::Clone(clone.as_ptr().addr()));
+        let any_caller = (!self.is_reported).then_some(Recipient::AnyCaller);
+        any_caller
             .into_iter()
             .chain(clones)
-            .chain(self.tasks.iter().copied().map(Party::Task))
+            .chain(self.tasks.iter().copied().map(Recipient::Task))
     }
 
-    pub(crate) fn tell(&mut self, sender: &Sender) {
+    pub(crate) fn mark_reported(&mut self, sender: &Sender) {
         let (own, task) = sender.caller();
-        self.is_anyone_told = true;
+        self.is_reported = true;
         self.clones.retain(|clone| clone.as_ptr().addr() != own);
         self.tasks.retain(|id| Some(*id) != task);
     }

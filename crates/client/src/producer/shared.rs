@@ -17,10 +17,10 @@ use crate::ids::unknown_partition;
 use crate::metadata::TopicView;
 use crate::options::ProducerOptions;
 use crate::producer::accumulator::{Appended, Encodable, MAX_BATCH_BYTES, Partition, Topic};
-use crate::producer::audience::Sender;
 use crate::producer::core::{Epoch, SlotId};
 use crate::producer::delivery::{Completion, Delivery};
 use crate::producer::failures::{Failures, Flushed};
+use crate::producer::recipients::Sender;
 use crate::producer::record::ProducerRecord;
 
 /// Per-record overhead for lengths, deltas and bookkeeping.

@@ -156,7 +156,7 @@ impl FetchPartition {
 
     /// The leader, for a client that must be redirected from a follower that cannot serve it. After
     /// an error, franz-go leaves a follower only if the leader has changed.
-    pub(super) fn way_back(&self, client: &Client) -> Option<i32> {
+    pub(super) fn leader_redirect(&self, client: &Client) -> Option<i32> {
         let topic = self.id.resolve(client);
         let leader = client.session.last_leader(topic, self.id.partition);
         leader.filter(|_| matches!(client.library.get(), Some(Library::FranzGo)))

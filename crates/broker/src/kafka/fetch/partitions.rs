@@ -120,7 +120,7 @@ impl Partitions {
             }
         }
         // Nothing signals that a follower has fallen out of sync, or that its leader has changed.
-        // Nor that one in the client's rack is in sync again.
+        // A follower in the client's rack also returns to the in-sync set without a signal.
         self.has_rack = !rack.is_empty();
         let checks_rack = self.has_rack && self.rack_checked_at.elapsed() >= RACK_CHECK_INTERVAL;
         if checks_rack {
@@ -201,7 +201,7 @@ impl Partitions {
                 continue;
             };
             if self.has_rack && data.error_code == Code::NotLeaderOrFollower.number() {
-                data.preferred_read_replica = partition.way_back(client).unwrap_or(-1);
+                data.preferred_read_replica = partition.leader_redirect(client).unwrap_or(-1);
             }
             if must_close {
                 partition.close(&self.signal, *key);

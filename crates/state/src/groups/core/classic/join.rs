@@ -190,7 +190,7 @@ impl Group {
             true => {
                 self.persist_generation(context);
                 let mut joined = self.classic.joined(&id, led && may_skip);
-                // As in Kafka, such a leader is told its previous ID, so that it assigns nothing.
+                // As in Kafka, the response names the previous ID as the leader, so the member assigns nothing.
                 if let Reply::Joined {
                     leader, members, ..
                 } = &mut joined
