@@ -9,6 +9,9 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::PemObject;
+use yasna::models::ObjectIdentifier;
 
 use crate::failure::Failure;
 
@@ -23,6 +26,11 @@ const BROKER: &str = "broker";
 const HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// Default client name.
 const CLIENT: &str = "client";
+
+/// The object identifiers of key algorithms, and of the curves P-256 and P-384.
+const RSA_ENCRYPTION: &[u64] = &[1, 2, 840, 113_549, 1, 1, 1];
+const EC_PUBLIC_KEY: &[u64] = &[1, 2, 840, 10045, 2, 1];
+const CURVES: [&[u64]; 2] = [&[1, 2, 840, 10045, 3, 1, 7], &[1, 3, 132, 0, 34]];
 
 /// How to handle existing certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -172,10 +180,8 @@ impl CertificateSpec<'_> {
             write(dir, CA, &certificate.pem(), &key, output)?;
             return Ok(Issuer::new(params, key));
         }
-        let read = |ending| read(&file(ending));
         let unusable = |error| failed(format!("the CA in {}: {error}", dir.display()));
-        let key = KeyPair::from_pem(&read("key")?).map_err(unusable)?;
-        Issuer::from_ca_cert_pem(&read("pem")?, key).map_err(unusable)
+        Issuer::from_ca_cert_pem(&read(&file("pem"))?, read_key(&file("key"))?).map_err(unusable)
     }
 
     /// Moves the CA key to its separate directory and copies the CA certificate to the output
@@ -185,7 +191,7 @@ impl CertificateSpec<'_> {
         let (ca_path, output_path) = (apart.join("ca.pem"), self.dir.join("ca.pem"));
         let key = self.dir.join("ca.key");
         if key.exists() && !apart.join("ca.key").exists() {
-            let pair = KeyPair::from_pem(&read(&key)?).map_err(failed)?;
+            let pair = read_key(&key)?;
             write(apart, CA, &read(&output_path)?, &pair, output)?;
             let removed = fs::remove_file(&key);
             removed.map_err(|error| failed(format!("{}: {error}", key.display())))?;
@@ -212,6 +218,48 @@ impl CertificateSpec<'_> {
 fn read(file: &Path) -> Result<String, Failure> {
     let text = fs::read_to_string(file).map(|text| text.replace('\u{feff}', ""));
     text.map_err(|error| failed(format!("{}: {error}", file.display())))
+}
+
+/// Reads a key in PKCS #8, or in the PKCS #1 and SEC 1 formats that Helm and cert-manager write.
+fn read_key(file: &Path) -> Result<KeyPair, Failure> {
+    let key = match PrivateKeyDer::from_pem_slice(read(file)?.as_bytes()) {
+        Ok(PrivateKeyDer::Pkcs1(key)) => as_pkcs8(key.secret_pkcs1_der(), None),
+        Ok(PrivateKeyDer::Sec1(key)) => {
+            (CURVES.iter()).find_map(|curve| as_pkcs8(key.secret_sec1_der(), Some(curve)))
+        }
+        Ok(key) => KeyPair::try_from(&key).ok(),
+        Err(_) => None,
+    };
+    key.ok_or_else(|| {
+        failed(format!("{} has no usable private key", file.display())).next(
+            "Use an unencrypted key in PEM format: RSA with 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519.",
+        )
+    })
+}
+
+/// Wraps a key on this curve, or else an RSA key, in the `PrivateKeyInfo` of RFC 5208.
+fn as_pkcs8(key: &[u8], curve: Option<&[u64]>) -> Option<KeyPair> {
+    let info = yasna::construct_der(|info| {
+        info.write_sequence(|info| {
+            info.next().write_u8(0);
+            info.next().write_sequence(|algorithm| {
+                let mut write = |oid| {
+                    algorithm
+                        .next()
+                        .write_oid(&ObjectIdentifier::from_slice(oid))
+                };
+                if let Some(curve) = curve {
+                    write(EC_PUBLIC_KEY);
+                    write(curve);
+                } else {
+                    write(RSA_ENCRYPTION);
+                    algorithm.next().write_null();
+                }
+            });
+            info.next().write_bytes(key);
+        });
+    });
+    KeyPair::try_from(info).ok()
 }
 
 /// Generates all requested certificates or none, and returns the paths written.
@@ -309,6 +357,37 @@ mod tests {
         let mut names: Vec<String> = names.collect();
         names.sort();
         names
+    }
+
+    /// `tests/operations/pods` has the RSA key that Helm writes.
+    #[test]
+    fn keys_in_sec1_format_are_read_and_unusable_ones_are_named() {
+        use base64::prelude::{BASE64_STANDARD, Engine};
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("ca.key");
+        let read = |der: &[u8]| {
+            let (label, body) = ("EC PRIVATE KEY-----", BASE64_STANDARD.encode(der));
+            fs::write(
+                &file,
+                format!("-----BEGIN {label}\n{body}\n-----END {label}\n"),
+            )
+            .unwrap();
+            read_key(&file)
+        };
+        for algorithm in [&PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P384_SHA384] {
+            let key = KeyPair::generate_for(algorithm).unwrap();
+            let sec1 = yasna::parse_der(key.serialized_der(), |info| {
+                info.read_sequence(|info| {
+                    info.next().read_u8()?;
+                    info.next().read_der()?;
+                    info.next().read_bytes()
+                })
+            });
+            let read = read(&sec1.unwrap()).unwrap();
+            assert_eq!(read.public_key_raw(), key.public_key_raw());
+        }
+        let error = read(b"damaged").unwrap_err();
+        assert!(error.cause().ends_with("ca.key has no usable private key"));
     }
 
     #[test]
