@@ -123,7 +123,10 @@ impl Client {
             let mut partitions = known.topics.iter().flat_map(|topic| &topic.partitions);
             partitions.any(|partition| partition.leader_id == Some(id))
         };
-        let is_useful = |id| !self.session.has_disk_failed(id) || leads(id);
+        // librdkafka keeps reconnecting to a listed broker that has closed its connection. If the
+        // address disappears, as a pod's does, the attempt lasts 30 s and outlives the restart.
+        let is_leaving = |id| self.session.has_disk_failed(id) || self.session.is_stopping(id);
+        let is_useful = |id| !is_leaving(id) || leads(id);
         let live = reported.filter(|entry| {
             entry.live && is_useful(entry.broker_id)
                 || entry.broker_id == self.session.local_broker().0

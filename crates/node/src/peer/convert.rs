@@ -192,6 +192,7 @@ pub(super) fn to_wire(
         connected,
         disk_failed: false,
         disk_full: false,
+        stopping: false,
     }
 }
 
@@ -377,14 +378,15 @@ pub(super) struct Received {
     /// The sender's connected brokers. Empty if not reported.
     pub(super) connected: Vec<i32>,
     /// Reported with `connected`.
-    pub(super) disk: DiskState,
+    pub(super) condition: Condition,
 }
 
-/// What a broker tells its peers about its disk.
+/// What a broker reports about itself to its peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct DiskState {
-    pub(crate) has_failed: bool,
-    pub(crate) is_full: bool,
+pub(crate) struct Condition {
+    pub(crate) has_disk_failed: bool,
+    pub(crate) is_disk_full: bool,
+    pub(crate) is_stopping: bool,
 }
 
 /// Decodes a hello and verifies its checksum, if present.
@@ -430,9 +432,10 @@ pub(super) fn read_batch(bytes: Bytes, checksum: Option<u32>) -> Result<Received
         shard_heartbeats,
         leaderships: batch.leaderships,
         connected: batch.connected,
-        disk: DiskState {
-            has_failed: batch.disk_failed,
-            is_full: batch.disk_full,
+        condition: Condition {
+            has_disk_failed: batch.disk_failed,
+            is_disk_full: batch.disk_full,
+            is_stopping: batch.stopping,
         },
     })
 }

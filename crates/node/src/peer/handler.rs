@@ -7,7 +7,7 @@ use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 
 use super::PeerInfo;
-use super::convert::{DiskState, ShardHeartbeats};
+use super::convert::{Condition, ShardHeartbeats};
 use super::hello::Hello;
 
 /// Callbacks from the peer transport into the broker.
@@ -38,8 +38,8 @@ pub(crate) trait PeerHandler: Send + Sync + 'static {
     /// Leadership updates from a peer. Topic IDs have 16 bytes.
     fn leaderships(&self, from: i32, leaderships: Vec<pb::Leadership>);
 
-    /// The brokers that a peer is connected to, including itself, and the state of its disk.
-    fn connections_reported(&self, _from: i32, _brokers: BTreeSet<i32>, _disk: DiskState) {}
+    /// The brokers that a peer is connected to, including itself, and its condition.
+    fn connections_reported(&self, _from: i32, _brokers: BTreeSet<i32>, _condition: Condition) {}
 
     /// The priority connection to the broker is up.
     fn connected(&self, broker: i32);

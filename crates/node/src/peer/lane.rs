@@ -22,7 +22,7 @@ use timberline_proto::internal as pb;
 use timberline_runtime::sync::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use super::convert::{DiskState, ShardHeartbeats, to_wire};
+use super::convert::{Condition, ShardHeartbeats, to_wire};
 use super::limits::{
     BATCH_BYTES, BATCH_FRAMES, BATCH_LEADERSHIPS, BATCH_MESSAGES, BULK_BATCH_BYTES,
     ENVELOPE_BYTES_MAX, ENVELOPE_OVERHEAD_BYTES, GOSSIP_QUEUE_ITEMS, PRIORITY_QUEUE_BYTES,
@@ -71,7 +71,7 @@ struct Queue {
     /// The list of brokers that this broker is connected to, waiting to be sent.
     connected: Vec<i32>,
     /// Sent with `connected`.
-    disk: DiskState,
+    condition: Condition,
     bytes: usize,
     /// The capacity of a bulk send queue.
     window: SendWindow,
@@ -122,7 +122,7 @@ impl Lane {
             gossip: VecDeque::new(),
             shard_heartbeats: ShardHeartbeats::default(),
             connected: Vec::new(),
-            disk: DiskState::default(),
+            condition: Condition::default(),
             was_active: false,
             bytes: 0,
             window: SendWindow::new(),
@@ -247,12 +247,12 @@ impl Lane {
     }
 
     /// Queues the list of brokers that this broker is connected to, replacing any queued list.
-    pub(super) fn offer_connected(&self, brokers: Vec<i32>, disk: DiskState) {
+    pub(super) fn offer_connected(&self, brokers: Vec<i32>, condition: Condition) {
         let mut queue = self.queue.lock();
         if queue.down {
             return;
         }
-        (queue.connected, queue.disk) = (brokers, disk);
+        (queue.connected, queue.condition) = (brokers, condition);
         wake(queue);
     }
 
@@ -330,7 +330,7 @@ impl Lane {
                 taken
             }
         };
-        let disk = queue.disk;
+        let condition = queue.condition;
         drop(queue);
         self.notify_capacity(capacity_available);
         self.counters.sent(taken.envelopes.len());
@@ -341,8 +341,9 @@ impl Lane {
             taken.connected,
         );
         Poll::Ready(Some(pb::PeerBatch {
-            disk_failed: disk.has_failed,
-            disk_full: disk.is_full,
+            disk_failed: condition.has_disk_failed,
+            disk_full: condition.is_disk_full,
+            stopping: condition.is_stopping,
             ..batch
         }))
     }

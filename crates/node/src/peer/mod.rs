@@ -76,7 +76,7 @@ use link::Link;
 use liveness::ShardLiveness;
 use stats::Counters;
 
-pub(crate) use convert::DiskState;
+pub(crate) use convert::Condition;
 pub(crate) use convert::ShardHeartbeats;
 pub(crate) use handler::PeerHandler;
 pub(crate) use hello::{
@@ -433,11 +433,11 @@ impl Peers {
         }
     }
 
-    /// Reports this broker's connections and the state of its disk to all peers. Never blocks.
-    pub(crate) fn report_connected(&self, brokers: &BTreeSet<i32>, disk: DiskState) {
+    /// Reports this broker's connections and its condition to all peers. Never blocks.
+    pub(crate) fn report_connected(&self, brokers: &BTreeSet<i32>, condition: Condition) {
         for link in self.shared.links.load().values() {
             let brokers = brokers.iter().copied().collect();
-            link.priority_lane().offer_connected(brokers, disk);
+            link.priority_lane().offer_connected(brokers, condition);
         }
     }
 

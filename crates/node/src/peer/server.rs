@@ -271,9 +271,11 @@ impl Receiver {
         }
         if !batch.connected.is_empty() {
             let brokers = batch.connected.into_iter().collect();
-            self.service
-                .handler
-                .connections_reported(self.hello.broker_id, brokers, batch.disk);
+            self.service.handler.connections_reported(
+                self.hello.broker_id,
+                brokers,
+                batch.condition,
+            );
         }
         if !batch.leaderships.is_empty() {
             self.service

@@ -65,6 +65,11 @@ impl Session {
         self.node.topology.has_disk_failed(broker)
     }
 
+    /// Whether another broker has reported that it is shutting down.
+    pub fn is_stopping(&self, broker: i32) -> bool {
+        self.node.topology.is_stopping(broker)
+    }
+
     /// This broker's ID and Kafka addresses, which may be newer than those in the metadata.
     pub fn local_broker(&self) -> (i32, &KafkaAddresses) {
         (self.node.topology.me(), &self.node.addresses.kafka)

@@ -1755,6 +1755,9 @@ pub struct PeerBatch {
     /// With `connected`: the sender's disk has no room for new records.
     #[prost(bool, tag = "9")]
     pub disk_full: bool,
+    /// With `connected`: the sender is shutting down.
+    #[prost(bool, tag = "10")]
+    pub stopping: bool,
 }
 /// A partition's leader. The report with the highest term wins.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

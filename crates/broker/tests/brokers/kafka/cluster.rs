@@ -329,6 +329,9 @@ async fn a_stopping_broker_redirects_its_producers() {
         (next != leader).then_some(())
     })
     .await;
+    let mut other = at(&cluster, leader % 3 + 1).await;
+    let listed = other.call(&metadata::Request::default(), 12).await.brokers;
+    assert!(listed.iter().all(|one| one.node_id != leader), "{listed:?}");
     let rejected = kafka.put("t", batch(&["b"], None)).await.0;
     assert_eq!(rejected, Code::NotLeaderOrFollower.number());
     stopped.await.unwrap().unwrap();

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::{Topology, leadership};
 use crate::base::tasks::Task;
-use crate::peer::DiskState;
+use crate::peer::Condition;
 use crate::replication::partition::METADATA;
 
 /// Interval between checks of the controller and connections.
@@ -21,11 +21,12 @@ const GOSSIP_INTERVAL: Duration = Duration::from_secs(5);
 impl Topology {
     pub(super) fn report_connected(&self) {
         if let Some(peers) = &self.peers {
-            let disk = DiskState {
-                has_failed: self.has_disk_failed(self.me),
-                is_full: self.is_disk_full(self.me),
+            let condition = Condition {
+                has_disk_failed: self.has_disk_failed(self.me),
+                is_disk_full: self.is_disk_full(self.me),
+                is_stopping: self.is_leaving(),
             };
-            peers.report_connected(self.connections.read().connected(), disk);
+            peers.report_connected(self.connections.read().connected(), condition);
         }
     }
 

@@ -82,6 +82,8 @@ pub(crate) struct Topology {
     pub(crate) stability: Mutex<stability::Stability>,
     /// The broker is stopping and accepts no new leadership.
     leaving: AtomicBool,
+    /// The peers that have reported that they are stopping.
+    stopping: Mutex<BTreeSet<i32>>,
 }
 
 impl Topology {
@@ -103,12 +105,27 @@ impl Topology {
             space: space::Space::default(),
             stability: Mutex::default(),
             leaving: AtomicBool::new(false),
+            stopping: Mutex::default(),
         })
     }
 
     /// Stops accepting leadership because the broker is stopping.
     pub(crate) fn leave(&self) {
         self.leaving.store(true, Ordering::Relaxed);
+        self.report_connected();
+    }
+
+    pub(crate) fn set_stopping(&self, peer: i32, is_stopping: bool) {
+        let mut stopping = self.stopping.lock();
+        match is_stopping {
+            true => stopping.insert(peer),
+            false => stopping.remove(&peer),
+        };
+    }
+
+    /// Whether a peer has reported that it is shutting down.
+    pub(crate) fn is_stopping(&self, peer: i32) -> bool {
+        self.stopping.lock().contains(&peer)
     }
 
     /// Whether this broker is shutting down.
