@@ -5,6 +5,9 @@
 //! from the responses. Start order does not matter, and a cluster is never created by accident: a
 //! seed that does not respond or already has a cluster prevents it. Later brokers register through
 //! a seed and replicate the metadata as learners.
+//!
+//! If all seeds have lost their data, only the other brokers know that the cluster exists. They keep
+//! calling the seeds, and such a call also prevents the bootstrap: the seed joins through the caller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -26,6 +29,9 @@ use timberline_state::metadata::plan::directory_abandoned;
 
 /// Interval between polls of the seeds.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long an only seed listens for calls from an existing cluster before it bootstraps. Brokers call
+/// a missing member at least once a second.
+const ONLY_SEED_WAIT: Duration = Duration::from_secs(2);
 /// Interval for logging why the broker is waiting. It is a duration rather than a number of polls,
 /// because each poll takes a second if a firewall drops packets.
 const LOG_INTERVAL: Duration = Duration::from_secs(3);
@@ -78,12 +84,22 @@ pub(crate) async fn discover(
     let mut refused_since = None;
     let mut logged = started;
     loop {
+        // Read before the callers, so that the last poll includes all calls of the wait.
+        let is_listening = seeds.len() == 1 && started.elapsed() < ONLY_SEED_WAIT;
         let responses = poll_seeds(node, peers, seeds, &me).await;
         let known: Vec<&pb::StatusResponse> = responses.iter().flatten().collect();
-        let waits_for = if let Some(bootstrapped) =
-            known.iter().find(|peer| !peer.founded.is_empty())
+        let is_seeded = known.iter().any(|peer| !peer.founded.is_empty());
+        let mut callers = node.callers();
+        callers.retain(|caller| !is_seeded && !seeds.contains(caller));
+        let of_callers = poll_seeds(node, peers, &callers, &me).await;
+        let (contacts, of_contacts) = match is_seeded {
+            true => (seeds, &responses),
+            false => (&callers[..], &of_callers),
+        };
+        let mut in_cluster = of_contacts.iter().flatten();
+        let waits_for = if let Some(bootstrapped) = in_cluster.find(|peer| !peer.founded.is_empty())
         {
-            match enter(node, peers, &responses, seeds, bootstrapped, directory).await {
+            match enter(node, peers, of_contacts, contacts, bootstrapped, directory).await {
                 Ok(Some(begin)) => {
                     report(None);
                     return Ok(begin);
@@ -103,6 +119,11 @@ pub(crate) async fn discover(
                     format!("the cluster rejects this broker: {error}")
                 }
             }
+        } else if of_callers.iter().any(Option::is_none) {
+            format!(
+                "a new cluster is not bootstrapped because brokers of an existing one have called this seed, and do not respond now: {}. Start them, or stop them all and restart this broker to create a new cluster",
+                callers.join(", ")
+            )
         } else if let Some(reason) = bootstrap_blocker(&responses, seeds) {
             reason
         } else if let Some(reason) = shared_address(&known) {
@@ -110,6 +131,10 @@ pub(crate) async fn discover(
         } else if let Some(reason) = ambiguity(&responses, seeds, &me).await {
             reason
         } else if let Some(entry) = initial_membership(&known, &me)? {
+            if is_listening {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
             for response in &known {
                 trust_responder(node, response);
             }
@@ -553,7 +578,7 @@ fn choose_voters(initial_brokers: &BTreeMap<i32, (&str, Uuid)>) -> Vec<Member> {
 }
 
 /// The number of metadata voters in a cluster of this size.
-pub(super) fn voter_count(brokers: usize) -> usize {
+pub(crate) fn voter_count(brokers: usize) -> usize {
     match brokers {
         VOTERS_LARGE_CLUSTER.. => VOTERS_LARGE_CLUSTER,
         few => few.clamp(1, VOTERS),

@@ -17,6 +17,9 @@ use crate::replication::leadership::Topology;
 use crate::replication::partition::{is_node_of, metadata_node};
 use timberline_state::metadata::table::Boot;
 
+/// Maximum number of remembered callers. One that responds is enough to join its cluster.
+const CALLERS_MAX: usize = 16;
+
 /// A broker's identity, before and after it joins a cluster.
 pub(crate) struct Identity {
     /// The reported identity. The cluster ID is added once known.
@@ -44,6 +47,9 @@ pub(crate) struct Identity {
     advertised: Mutex<BTreeMap<i32, PeerInfo>>,
     /// The configured seed addresses through which brokers have reached this broker.
     own_seeds: Mutex<BTreeSet<String>>,
+    /// Peer addresses of brokers that called this one as a member or seed of their cluster before it
+    /// had a cluster itself.
+    callers: Mutex<BTreeSet<String>>,
 }
 
 /// The cluster that this broker belongs to.
@@ -85,6 +91,7 @@ impl Identity {
             trusted: RwLock::default(),
             advertised: Mutex::default(),
             own_seeds: Mutex::default(),
+            callers: Mutex::default(),
         })
     }
 
@@ -250,6 +257,26 @@ impl Identity {
         if self.identity.seeds.contains(&seed) {
             self.own_seeds.lock().insert(seed);
         }
+    }
+
+    /// Records that a broker of an existing cluster has called this one, if that suggests that this
+    /// broker has lost its data directory. `seeds` are the caller's, or empty if they are unknown.
+    ///
+    /// Several seeds with another list are a different cluster that reuses the address.
+    pub(crate) fn record_caller(&self, address: &str, seeds: &[String]) {
+        let own = &self.identity.seeds;
+        let is_related = own.len() == 1 || own.iter().all(|seed| seeds.contains(seed));
+        if is_related && !address.is_empty() && self.own_cluster.read().is_none() {
+            let mut callers = self.callers.lock();
+            if callers.len() < CALLERS_MAX {
+                callers.insert(address.to_owned());
+            }
+        }
+    }
+
+    /// The addresses of [`Identity::record_caller`].
+    pub(crate) fn callers(&self) -> Vec<String> {
+        self.callers.lock().iter().cloned().collect()
     }
 
     /// Whether a seed is known to be this broker.

@@ -30,7 +30,7 @@ use crate::node::Node;
 use crate::node::canary;
 use crate::peer::calls::{Inbound, Text};
 use crate::peer::{
-    DiskState, Hello, NO_CLUSTER_YET, PeerHandler, PeerInfo, Peers, ShardHeartbeats,
+    Condition, Hello, NO_CLUSTER_YET, PeerHandler, PeerInfo, Peers, ShardHeartbeats,
 };
 use crate::queues::{QUEUES_TOPIC, leader};
 use crate::registry;
@@ -290,6 +290,7 @@ impl PeerCalls {
 impl PeerHandler for PeerCalls {
     fn hello(&self, hello: &Hello) -> Result<(), ApiError> {
         let Some(own_cluster_id) = self.identity.own_cluster().map(|found| found.cluster_id) else {
+            self.identity.record_caller(&hello.address, &[]);
             return Err(ApiError::new(Reason::UnknownBroker, NO_CLUSTER_YET));
         };
         if hello.cluster_id != own_cluster_id {
@@ -379,14 +380,17 @@ impl PeerHandler for PeerCalls {
         self.topology.receive_claims(from, leaderships);
     }
 
-    fn connections_reported(&self, from: i32, brokers: BTreeSet<i32>, disk: DiskState) {
+    fn connections_reported(&self, from: i32, brokers: BTreeSet<i32>, condition: Condition) {
         self.topology.record_connected(from, brokers);
-        self.topology.set_disk_failed(from, disk.has_failed);
-        self.topology.set_disk_full(from, disk.is_full);
+        self.topology
+            .set_disk_failed(from, condition.has_disk_failed);
+        self.topology.set_disk_full(from, condition.is_disk_full);
+        self.topology.set_stopping(from, condition.is_stopping);
     }
 
     fn connected(&self, broker: i32) {
         tracing::info!(broker, "connected to a broker");
+        self.topology.set_stopping(broker, false);
         self.topology.set_live(broker, true);
         self.topology.announce_all(broker);
         self.shards.submit_all(|| Work::PeerReturned(broker));
@@ -452,6 +456,9 @@ impl PeerHandler for PeerCalls {
             None => None,
         };
         let requester = request.asker.as_ref();
+        if let Some(member) = requester.filter(|requester| !requester.cluster_id.is_empty()) {
+            (self.identity).record_caller(&member.peer_address, &member.seeds);
+        }
         // A broker's request to a seed address may have looped back to the same broker only because
         // the real seed is down.
         if requester

@@ -14,6 +14,7 @@ mod metrics;
 mod operations;
 mod previews;
 mod queues;
+mod seeds;
 mod space;
 mod stale_metadata;
 mod tiering;
