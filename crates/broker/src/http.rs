@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{ConnectInfo, Request, State};
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -21,6 +21,8 @@ use crate::login;
 use crate::waiting::WaitingStart;
 
 const PROBES: [&str; 3] = ["/livez", "/readyz", "/startupz"];
+/// Makes `/readyz` also require that the broker's replicas are in sync. Earlier releases ignore it.
+const IN_SYNC_QUERY: &str = "replicas=in-sync";
 const METRICS: &str = "/metrics";
 /// Prometheus' text format.
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -42,7 +44,7 @@ pub(crate) fn serve(
         )
         .route(
             "/readyz",
-            get(async move |slot: State<Slot>| ready(slot, &start).await),
+            get(async move |slot: State<Slot>, uri: Uri| ready(slot, &uri, &start)),
         )
         .route("/startupz", get(started))
         .route(
@@ -134,15 +136,19 @@ fn live(stuck: Option<String>) -> Response {
     }
 }
 
-async fn ready(State(slot): State<Slot>, start: &WaitingStart) -> Response {
+fn ready(State(slot): State<Slot>, uri: &Uri, start: &WaitingStart) -> Response {
+    let mut parameters = uri.query().unwrap_or_default().split('&');
+    let needs_sync = parameters.any(|parameter| parameter == IN_SYNC_QUERY);
     match slot.load_full() {
         None => unavailable(start.reason().as_deref().unwrap_or("starting")),
-        Some(node) => match node.not_ready() {
-            Some(reason) => unavailable(&reason),
-            // A broker with a full disk still serves reads.
-            None if node.is_full() => format!("ok, but {DISK_IS_FULL}\n").into_response(),
-            None => "ok\n".into_response(),
-        },
+        Some(node) => {
+            match (node.not_ready()).or_else(|| needs_sync.then(|| node.not_in_sync())?) {
+                Some(reason) => unavailable(&reason),
+                // A broker with a full disk still serves reads.
+                None if node.is_full() => format!("ok, but {DISK_IS_FULL}\n").into_response(),
+                None => "ok\n".into_response(),
+            }
+        }
     }
 }
 

@@ -3,9 +3,10 @@
 pub(crate) mod canary;
 pub(crate) mod debug;
 mod health;
+mod in_sync;
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -73,6 +74,8 @@ pub struct Node {
     pub(crate) registry: Arc<Registry>,
     pub(crate) exporter: Arc<Exporter>,
     pub(crate) activity: ClientActivity,
+    /// When [`Node::not_in_sync`] was first called.
+    pub(crate) first_probed_at: OnceLock<Instant>,
 }
 
 impl Node {

@@ -461,6 +461,7 @@ impl BaseComponents {
             tracing: Tracing::new(&config),
             connected: Arc::default(),
             activity: ClientActivity::default(),
+            first_probed_at: Default::default(),
             exporter: Exporter::new(
                 &config,
                 self.tls.clone(),

@@ -198,6 +198,45 @@ pub fn can_stop(
     at_risk.collect()
 }
 
+/// The replicas that must catch up before another broker may stop.
+#[derive(Debug, Default)]
+pub struct CatchingUp {
+    /// The number of replicas that are lost or not in sync, by live broker.
+    pub lagging: BTreeMap<i32, usize>,
+    /// The live brokers of partitions that could elect a leader, but have no known one.
+    pub unknown: BTreeSet<i32>,
+}
+
+/// `in_sync` is `None` for a partition without a known leader.
+///
+/// Partitions that waiting cannot help are omitted: those with fewer than three replicas, and those
+/// that have lost a majority for good.
+pub fn catching_up(
+    table: &Table,
+    in_sync: impl Fn(Uuid, i32) -> Option<Vec<i32>>,
+    live: &BTreeSet<i32>,
+) -> CatchingUp {
+    let mut found = CatchingUp::default();
+    for (topic, number, partition) in table.partitions() {
+        let needed = majority(partition.replicas.len());
+        let intact = || partition.replicas.iter().filter(|replica| !replica.lost);
+        if needed == partition.replicas.len() || intact().count() < needed {
+            continue;
+        }
+        let is_live = |replica: &&Replica| live.contains(&replica.broker);
+        let in_sync = in_sync(topic.id, number);
+        let may_elect = in_sync.is_none() && intact().filter(is_live).count() >= needed;
+        for replica in partition.replicas.iter().filter(is_live) {
+            if replica.lost || (in_sync.as_ref()).is_some_and(|ids| !ids.contains(&replica.broker))
+            {
+                *found.lagging.entry(replica.broker).or_default() += 1;
+            }
+            found.unknown.extend(may_elect.then_some(replica.broker));
+        }
+    }
+    found
+}
+
 /// Checks whether stopping the broker would leave a non-topic Raft group, such as the metadata
 /// group, without an in-sync majority. There are two voter sets during a membership change. Returns
 /// `None` if the broker can stop.

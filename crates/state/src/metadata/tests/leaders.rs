@@ -177,6 +177,25 @@ fn a_broker_can_stop_when_majorities_are_left() {
 }
 
 #[test]
+fn only_replicas_that_waiting_can_help_count_as_catching_up() {
+    let mut c = cluster(&[1, 1, 1]);
+    c.topic("t", 2, 3);
+    c.topic("pairs", 3, 2);
+    c.topic("single", 3, 1);
+    let found = |in_sync: Option<&[i32]>, live: &[i32]| {
+        let live = live.iter().copied().collect();
+        let found = leaders::catching_up(&c.table, |_, _| in_sync.map(Vec::from), &live);
+        (Vec::from_iter(found.lagging), Vec::from_iter(found.unknown))
+    };
+    assert_eq!(found(Some(&[1, 2, 3]), &[1, 2, 3]), (vec![], vec![]));
+    assert_eq!(found(Some(&[1, 2]), &[1, 2, 3]), (vec![(3, 2)], vec![]));
+    assert_eq!(found(Some(&[1, 2]), &[1, 2]), (vec![], vec![]));
+    assert_eq!(found(None, &[1, 2]), (vec![], vec![1, 2]));
+    // No election can succeed, so the remaining broker has nothing to catch up with.
+    assert_eq!(found(None, &[1]), (vec![], vec![]));
+}
+
+#[test]
 fn surviving_the_loss_of_a_rack_is_computed() {
     let mut c = cluster(&[2, 2, 2]);
     let t = c.topic("t", 6, 3);

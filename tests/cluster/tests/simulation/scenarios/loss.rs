@@ -55,6 +55,37 @@ async fn a_broker_that_lost_its_disk_gets_new_replicas() {
     .await;
 }
 
+/// Kubernetes stops a broker as soon as all pass this probe.
+#[apply(scenario!)]
+async fn a_broker_is_in_sync_only_when_it_can_replace_another() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.topic("t", 4, 3).await;
+    let load = Load::start(&cluster, "t", 0).await;
+    for (lost, next) in [(1, 2), (2, 3), (3, 1)] {
+        load.await_acks(50).await;
+        cluster.in_sync("t", 3).await;
+        cluster.at_mut(lost).crash(false).await;
+        cluster.at_mut(lost).lose_disk();
+        cluster.at_mut(lost).start().await.unwrap();
+        until("the probe succeeds", async || {
+            let (status, _) = cluster.at(lost).http("/readyz?replicas=in-sync").await;
+            (status == 200).then_some(())
+        })
+        .await;
+        cluster.at_mut(next).crash(false).await;
+        load.brokers.lock().clone_from(&cluster.addresses());
+        load.await_acks(20).await;
+        until("the metadata has a majority", async || {
+            let request = create(&format!("without-{next}"), 1, 2);
+            cluster.at(lost).admin().create_topic(request).await.ok()
+        })
+        .await;
+        cluster.start_all().await;
+    }
+    load.brokers.lock().clone_from(&cluster.addresses());
+    load.check(&cluster).await;
+}
+
 /// The old disk belongs to this cluster and broker, but its replicas have been replaced.
 #[apply(scenario!)]
 async fn a_restored_obsolete_disk_is_treated_as_empty() {

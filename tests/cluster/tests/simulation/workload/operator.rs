@@ -76,6 +76,11 @@ pub(super) async fn await_health(context: &Context, cluster: &Cluster) {
     .await;
     for member in cluster.members.values() {
         assert_eq!(member.broker().given_up(), None);
+        retry("Kubernetes may stop another broker", async || {
+            let (status, reason) = member.http("/readyz?replicas=in-sync").await;
+            ensure(status == 200, reason)
+        })
+        .await;
     }
 }
 
