@@ -13,7 +13,10 @@ import pathlib
 import sys
 
 HERE = pathlib.Path(__file__).resolve().parent / "dashboards"
-SOURCE = {"type": "prometheus", "uid": "timberline-prometheus"}
+SOURCE = {"type": "prometheus", "uid": "${datasource}"}
+# Without a saved choice, Grafana selects its default Prometheus data source, or else the first one.
+SOURCE_VARIABLE = {"name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus",
+                   "refresh": 1, "hide": 0, "options": [], "regex": "", "includeAll": False, "multi": False}
 HEIGHT = 8
 
 
@@ -287,11 +290,13 @@ def panel(spec, number, x, y):
             defaults["mappings"] = [{"type": "value", "options": {
                 value: {"text": text, "color": colour, "index": at} for at, (value, (text, colour)) in enumerate(spec["words"].items())}}]
         base["options"] = {"reduceOptions": {"calcs": ["lastNotNull"], "values": False}, "colorMode": "background",
+                           "graphMode": "area", "justifyMode": "auto", "orientation": "auto", "wideLayout": True,
+                           "showPercentChange": False, "percentChangeColorMode": "standard",
                            "textMode": "name" if spec["title"] in ("Version", "Controller") else "auto"}
     else:
         defaults["custom"] = {"fillOpacity": 20 if spec["stack"] else 0, "showPoints": "never",
                               "stacking": {"mode": "normal" if spec["stack"] else "none", "group": "A"}}
-        base["options"] = {"legend": {"displayMode": "list", "placement": "bottom", "showLegend": True},
+        base["options"] = {"legend": {"displayMode": "list", "placement": "bottom", "showLegend": True, "calcs": []},
                            "tooltip": {"mode": "multi", "sort": "desc"}}
     return base | {"fieldConfig": {"defaults": defaults, "overrides": []}}
 
@@ -315,7 +320,7 @@ def dashboard(name, title, variables, panels):
             "titleFormat": "elections"}]},
         "links": [{"title": "Timberline", "type": "dashboards", "tags": ["timberline"], "asDropdown": False, "includeVars": True,
                    "keepTime": True, "icon": "external link", "targetBlank": False, "tooltip": "", "url": ""}],
-        "templating": {"list": [variable("cluster", "Cluster", "label_values(timberline_build_info, cluster)"), *of_cluster]},
+        "templating": {"list": [SOURCE_VARIABLE, variable("cluster", "Cluster", "label_values(timberline_build_info, cluster)"), *of_cluster]},
         "panels": placed,
     }
 

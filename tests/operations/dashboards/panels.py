@@ -19,7 +19,7 @@ import urllib.request
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 FILES = sorted((ROOT / "deploy/grafana/dashboards").glob("*.json"))
-SOURCE = {"type": "prometheus", "uid": "timberline-prometheus"}
+SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 # Grafana's own variables, as they would be for scrapes every second.
 BUILT_IN = {"$__rate_interval": "6s"}
 # Under load, with a group that is behind and a leader that was killed, these are more than zero.
@@ -61,7 +61,8 @@ def sound(path):
 
     must(board["uid"] == f"timberline-{path.stem}", "its uid is its name")
     must(board.get("id") is None and board["editable"] is False, "provisioned, without an id of a database")
-    variables = board["templating"]["list"]
+    source, *variables = board["templating"]["list"]
+    must((source["name"], source["type"], source["query"]) == ("datasource", "datasource", "prometheus"), "the variable for the data source")
     names = [one["name"] for one in variables]
     must(len(set(names)) == len(names) and names[0] == "cluster", "variables, the cluster's first")
     for one in variables:
@@ -105,13 +106,13 @@ def sound(path):
 
 
 def provisioned():
-    """What the provisioning files promise: the source's uid, and a folder that Compose mounts."""
+    """What the provisioning files promise: a data source, and a folder that Compose mounts."""
     source = (ROOT / "deploy/grafana/provisioning/datasources/timberline.yml").read_text()
     provider = (ROOT / "deploy/grafana/provisioning/dashboards/timberline.yml").read_text()
     compose = (ROOT / "deploy/compose/docker-compose.yml").read_text()
     folder = re.search(r"path: ([^\s}]+)", provider).group(1)
-    if f"uid: {SOURCE['uid']}\n" not in source:
-        fail("the datasource has another uid than the panels")
+    if "type: prometheus\n" not in source or "isDefault" in source:
+        fail("the data source must be a Prometheus that does not claim to be the default, because Grafana allows only one")
     if f"../grafana/dashboards:{folder}:ro" not in compose or f"{folder}/overview.json" not in compose:
         fail("Compose mounts the dashboards elsewhere")
 
@@ -138,7 +139,7 @@ def query(url, begin, end, tiered):
     for path in FILES:
         board = sound(path)
         chosen = {}
-        for one in board["templating"]["list"]:
+        for one in board["templating"]["list"][1:]:
             metric, label = re.fullmatch(r"label_values\((.+), (\w+)\)", one["query"]["query"]).groups()
             for name, value in chosen.items():
                 metric = metric.replace(f"${name}", value)

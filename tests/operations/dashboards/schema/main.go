@@ -1,0 +1,35 @@
+// Validates dashboards against the schemas in Grafana's Foundation SDK. Unknown fields are errors.
+//
+//	go run . FILE…
+package main
+
+import (
+	"fmt"
+	"os"
+
+	"github.com/grafana/grafana-foundation-sdk/go/cog/plugins"
+	"github.com/grafana/grafana-foundation-sdk/go/dashboard"
+)
+
+func validate(path string) error {
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+	var board dashboard.Dashboard
+	// The SDK can return an empty list of errors.
+	if err := board.UnmarshalJSONStrict(text); err != nil && err.Error() != "" {
+		return err
+	}
+	return board.Validate()
+}
+
+func main() {
+	plugins.RegisterDefaultPlugins()
+	for _, path := range os.Args[1:] {
+		if err := validate(path); err != nil {
+			fmt.Fprintf(os.Stderr, "%s: %v\n", path, err)
+			os.Exit(1)
+		}
+	}
+}
