@@ -8,8 +8,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use crate::connect::without_empty_variables;
 use crate::{
     acl, backup, bench, broker, cluster, complete, consume, debug, demo, dev, drill, explain,
-    generate, group, mirror, partition, probe, produce, profile, queue, quota, schema, server,
-    topic, transaction, user, verify,
+    generate, group, mirror, partition, probe, produce, profile, queue, quota, rollout, schema,
+    server, topic, transaction, user, verify,
 };
 
 /// Timberline: a log broker. Every record it acknowledges is on disk.
@@ -74,6 +74,7 @@ pub(crate) enum Command {
     Bench(bench::BenchArgs),
     Probe(probe::ProbeArgs),
     Generate(generate::GenerateArgs),
+    Rollout(rollout::RolloutArgs),
     Verify(verify::VerifyArgs),
     Debug(debug::DebugArgs),
     Explain(explain::ExplainArgs),

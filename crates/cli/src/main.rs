@@ -45,6 +45,7 @@ mod profile;
 mod progress;
 mod queue;
 mod quota;
+mod rollout;
 mod runbook;
 mod runtime;
 mod scheduled;
@@ -119,6 +120,7 @@ fn run(command: cli::Command) -> Result<(), Failure> {
         Command::Quota(args) => runtime::run(Box::pin(quota::run(args))),
         Command::Acl(args) => runtime::run(Box::pin(acl::run(args))),
         Command::Broker(args) => runtime::run(Box::pin(broker::run(args))),
+        Command::Rollout(args) => runtime::run(Box::pin(rollout::run(args))),
         Command::Debug(args) => runtime::run(Box::pin(debug::run(args))),
         Command::Bench(args) => runtime::run(Box::pin(bench::run(args))),
     }

@@ -4,7 +4,7 @@ enabled: true
 # Number of brokers. Use at least three, with the same number in each zone. Remove a broker before you lower it (docs/operating/kubernetes.md).
 replicas: 3
 
-# Number of brokers that bootstrap the cluster: 1, 3 or 5, at most `replicas`. Never change it after installation.
+# Minimum number of seeds: 1, 3 or 5, at most `replicas`. The first three brokers are always seeds. A new cluster starts once all seeds run.
 seeds: 3
 
 image:
@@ -16,7 +16,8 @@ image:
 
 rack:
   # With false, all brokers share one rack, and the nodes need no zones. `auto` is true if the pods get the label below: from Kubernetes 1.35,
-  # with another label, or with anyVersion. It does not turn racks on for a release that runs without them.
+  # with another label, or with anyVersion. It does not turn racks on for a release that runs without them. Argo CD and
+  # `helm template` cannot check that, so from 1.35 they need true or false.
   enabled: auto
   # Pod label that holds the rack name. Kubernetes 1.35 and later copy the default label from the node.
   # With kubernetes.io/hostname, each node is a rack, in any version and without zones.
@@ -50,6 +51,9 @@ security:
   #   kubectl -n logs create secret generic log-timberline-certificates --from-file=certificates
   # Also set monitoring.secret to the name of this Secret.
   secret: ""
+  # ConfigMap whose key ca.crt has the CA certificates that brokers and Prometheus trust, instead of the Secret's. With cert-manager, set this before
+  # its CA is renewed, so that the old and the new CA can both be trusted (docs/operating/kubernetes.md).
+  caConfigMap: ""
   # Additional host names and IPv4 addresses for the broker certificate. Those of `external` are added automatically.
   hosts: []
   # Secrets with tls.crt, tls.key and ca.crt, as cert-manager writes them, instead of `secret` (docs/operating/kubernetes.md).
@@ -118,7 +122,7 @@ tier:
   hadoopUser: timberline
   hadoopConfigMap: ""
 
-  # Directory: existing ReadWriteMany PersistentVolumeClaim that user 65532 can write to. Every broker mounts it at `url`.
+  # Directory: existing ReadWriteMany PersistentVolumeClaim that the pods' user can write to. Every broker mounts it at `url`.
   claim: ""
 
 # Additional broker settings, passed as TIMBERLINE_SECTION__KEY variables. Example: {"log.retention_time": "3d"}.
@@ -127,6 +131,23 @@ config: {}
 resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 4Gi}
+
+# The IDs of the pods' user and groups. With `enabled: false`, the platform assigns them, as OpenShift's default policy requires.
+podSecurityContext:
+  enabled: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+
+# The rollout controller replaces a broker's pod only while all others are ready and in sync, and keeps brokers on separate nodes. It is a pod
+# with a Role for the brokers' pods, and must reach the Kubernetes API. Without it, an upgrade stops a broker even while another one is down.
+rollout:
+  enabled: true
+  # Defaults to image.tag. Images before 0.1.3 lack the controller, so with their tags it runs only if this names a newer one.
+  imageTag: ""
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}
+    limits: {memory: 256Mi}
 
 # Maximum wait before shutdown for all partitions to have an in-sync majority without the broker (`broker can-stop`).
 # terminationGracePeriodSeconds must cover this wait plus drainTimeout.

@@ -100,6 +100,15 @@ def test_an_upgrade_from_a_released_chart_enforces_access_control(release, commi
     assert release.settings().items() >= (config | {"tls.kafka": "required"}).items()
 
 
+def test_the_version_suffix_of_flux_changes_no_pod(release, tmp_path):
+    release.apply({})
+    template = release.get("statefulset")["spec"]["template"]
+    helm = TOOLS / release.version / "bin/helm"
+    release.run(helm, "package", CHART, "--version", template["metadata"]["labels"]["helm.sh/chart"].split("-")[1] + "+0123456789ab", "--destination", tmp_path)
+    release.run(helm, "upgrade", release.name, *tmp_path.glob("*.tgz"), "--reuse-values", *release.flags)
+    assert release.get("statefulset")["spec"]["template"] == template
+
+
 def test_each_revision_has_its_own_mode_after_a_rollback(release):
     release.apply(LOG)
     release.apply({})

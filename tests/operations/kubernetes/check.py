@@ -16,6 +16,8 @@ RENDER = os.environ["RENDER"]
 VERSIONS = ["1.35", "1.37"]
 # Kinds of operators: their schemas come with them and are not here.
 FOREIGN = {"ServiceMonitor", "PrometheusRule", "ScaledObject"}
+# Every namespace has this, so the chart knows that it can look objects up.
+EMPTY = [{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "kube-root-ca.crt", "namespace": "logs"}}]
 checks = 0
 
 
@@ -26,7 +28,7 @@ def check(what: str, true: bool):
         sys.exit(f"FAILED: {what}")
 
 
-def helm(*values: str, release="log", version="1.37.0", cluster=None) -> subprocess.CompletedProcess:
+def helm(*values: str, release="log", version="1.37.0", cluster=EMPTY) -> subprocess.CompletedProcess:
     command = [RENDER, release, str(CHART), "logs", version, *values]
     environment = os.environ | ({"CLUSTER": json.dumps(cluster)} if cluster else {})
     return subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, env=environment)
@@ -60,7 +62,8 @@ def environment(container: dict) -> dict:
 
 def promises():
     objects = render()
-    check("what there is", {kind for kind, _ in objects} == {"Service", "StatefulSet", "PodDisruptionBudget"})
+    check("what there is", {kind for kind, _ in objects} ==
+          {"Service", "StatefulSet", "PodDisruptionBudget", "ConfigMap", "Deployment", "ServiceAccount", "Role", "RoleBinding"})
     brokers = objects["StatefulSet", "log-timberline"]["spec"]
     pod = brokers["template"]["spec"]
     (container,) = pod["containers"]
@@ -80,14 +83,14 @@ def promises():
         check("ports by name", all(one["targetPort"] in ports for one in service["ports"]))
 
     check("all start together", brokers["podManagementPolicy"] == "Parallel")
-    check("and are replaced one by one", brokers["updateStrategy"] == {"type": "RollingUpdate"})
+    check("only the rollout controller replaces them", brokers["updateStrategy"] == {"type": "OnDelete"})
     check("ids begin with 1", brokers["ordinals"] == {"start": 1} and
           names["TIMBERLINE_BROKER__ID"]["fieldRef"]["fieldPath"] == "metadata.labels['apps.kubernetes.io/pod-index']")
     check("the rack is the zone, and an empty one is refused",
           names["RACK"]["fieldRef"]["fieldPath"] == "metadata.labels['topology.kubernetes.io/zone']" and
           container["args"] == ["server", "--rack", "$(RACK)"])
     domain = "log-timberline-brokers.logs.svc.cluster.local"
-    check("three seeds, by name", names["TIMBERLINE_CLUSTER__SEEDS"] ==
+    check("three seeds, by name", objects["ConfigMap", "log-timberline-seeds"]["data"]["seeds"] ==
           ",".join(f"log-timberline-{n}.{domain}:7072" for n in (1, 2, 3)))
     for listener, port in (("GRPC", 7071), ("PEER", 7072)):
         check("others are told a name", names[f"TIMBERLINE_LISTEN__{listener}_ADVERTISE"] == f"$(POD_NAME).{domain}:{port}")
@@ -97,14 +100,14 @@ def promises():
     zone, host = pod["topologySpreadConstraints"]
     check("racks hold equally many, or a pod waits",
           zone["topologyKey"] == "topology.kubernetes.io/zone" and zone["whenUnsatisfiable"] == "DoNotSchedule" and zone["maxSkew"] == 1)
-    check("hosts, if possible", host["topologyKey"] == "kubernetes.io/hostname" and host["whenUnsatisfiable"] == "ScheduleAnyway")
+    check("a pod waits for a node of its own", host["topologyKey"] == "kubernetes.io/hostname" and host["whenUnsatisfiable"] == "DoNotSchedule")
     for constraint in (zone, host):
         check("they count these brokers", constraint["labelSelector"]["matchLabels"] == chosen)
 
     budget = objects["PodDisruptionBudget", "log-timberline"]["spec"]
     check("one at a time", budget["maxUnavailable"] == 1 and "minAvailable" not in budget and budget["selector"]["matchLabels"] == chosen)
 
-    for probe, path in (("startupProbe", "/startupz"), ("livenessProbe", "/livez"), ("readinessProbe", "/readyz")):
+    for probe, path in (("startupProbe", "/startupz"), ("livenessProbe", "/livez"), ("readinessProbe", "/readyz?replicas=in-sync")):
         check(probe, container[probe]["httpGet"] == {"path": path, "port": "http"})
     check("the HTTP port", {"name": "http", "containerPort": 7073} in container["ports"])
     check("a first start may wait for the others", container["startupProbe"]["periodSeconds"] * container["startupProbe"]["failureThreshold"] >= 600)
@@ -136,10 +139,8 @@ def promises():
 
 def secured():
     import base64
-    # Every namespace has it.
-    new = [{"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "kube-root-ca.crt", "namespace": "logs"}}]
     values = ['security={"enabled": true, "hosts": ["log.example"]}', 'monitoring={"enabled": true}']
-    objects = render(*values, cluster=new)
+    objects = render(*values)
     secret = objects["Secret", "log-timberline-certificates"]
     check("the certificates stay", secret["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep")
     files = {name: base64.b64decode(text).decode() for name, text in secret["data"].items()}
@@ -153,8 +154,9 @@ def secured():
     check("who logs in", names["TIMBERLINE_ACCESS__MODE"] == "enforce" and names["TIMBERLINE_ACCESS__SUPER_USERS"] == "admin" and
           names["TIMBERLINE_ACCESS__METRICS_USERS"] == "prometheus")
     (volume,) = pod["volumes"]
-    check("the secret", volume["secret"]["secretName"] == "log-timberline-certificates" and volume["secret"]["defaultMode"] == 0o440)
-    check("brokers get what they are told, and nothing else of it", {one["path"] for one in volume["secret"]["items"]} == told)
+    (source,) = volume["projected"]["sources"]
+    check("the secret", source["secret"]["name"] == "log-timberline-certificates" and volume["projected"]["defaultMode"] == 0o440)
+    check("brokers get what they are told, and nothing else of it", {one["path"] for one in source["secret"]["items"]} == told)
 
     def logins(of: dict) -> list:
         return [one.get("tlsConfig", {}).get("keySecret") for one in of["ServiceMonitor", "log-timberline"]["spec"]["endpoints"]]
@@ -162,11 +164,11 @@ def secured():
     login = {"name": "log-timberline-certificates", "key": "prometheus.key"}
     check("Prometheus logs in", logins(objects) == [login, login])
     there = secret | {"metadata": {"name": "log-timberline-certificates", "namespace": "logs"}}
-    kept = render(*values, cluster=[*new, there])
+    kept = render(*values, cluster=[*EMPTY, there])
     check("the certificates that are there are kept", kept["Secret", "log-timberline-certificates"] == secret and logins(kept) == [login, login])
     old = there | {"data": {name: text for name, text in secret["data"].items() if "prometheus" not in name}}
-    check("a release without a certificate for Prometheus is scraped as before", logins(render(*values, cluster=[*new, old])) == [None, None])
-    blind = render(*values)
+    check("a release without a certificate for Prometheus is scraped as before", logins(render(*values, cluster=[*EMPTY, old])) == [None, None])
+    blind = render(*values, 'rack={"enabled": true}', cluster=None)
     check("without a cluster there are no certificates that would be others each time", not any(kind == "Secret" for kind, _ in blind))
     check("and brokers wait for those that somebody makes", blind["StatefulSet", "log-timberline"] == objects["StatefulSet", "log-timberline"])
     own = render('security={"enabled": true, "secret": "mine"}')
@@ -184,7 +186,8 @@ def variants():
                   'priorityClassName="high"', 'clusterDomain="k.example"', 'service={"type": "LoadBalancer"}')
     brokers = many["StatefulSet", "log-timberline"]["spec"]
     names = environment(brokers["template"]["spec"]["containers"][0])
-    check("seeds are the first ones", names["TIMBERLINE_CLUSTER__SEEDS"].count(",") == 4 and "log-timberline-5." in names["TIMBERLINE_CLUSTER__SEEDS"])
+    seeds = many["ConfigMap", "log-timberline-seeds"]["data"]["seeds"]
+    check("seeds are the first ones", seeds.count(",") == 4 and "log-timberline-5." in seeds)
     check("keys of the configuration", names["TIMBERLINE_LOG__RETENTION_TIME"] == "3d" and names["TIMBERLINE_CANARY__ENABLED"] == "true")
     check("the domain", names["TIMBERLINE_LISTEN__PEER_ADVERTISE"].endswith(".logs.svc.k.example:7072"))
     check("the class", brokers["volumeClaimTemplates"][0]["spec"]["storageClassName"] == "fast")
@@ -194,6 +197,31 @@ def variants():
     old = render('rack={"label": "example.com/zone", "topologyKey": "topology.kubernetes.io/zone"}', version="1.31.0")
     path = environment(old["StatefulSet", "log-timberline"]["spec"]["template"]["spec"]["containers"][0])["RACK"]
     check("a label of one's own", path["fieldRef"]["fieldPath"] == "metadata.labels['example.com/zone']")
+
+
+def platforms():
+    def pods(objects: dict) -> list:
+        return [one["spec"]["template"]["spec"] for (kind, _), one in objects.items() if kind in ("StatefulSet", "Deployment")]
+
+    for pod in pods(render('podSecurityContext={"enabled": false}')):
+        check("the platform assigns the IDs", pod["securityContext"].keys() == {"runAsNonRoot", "fsGroupChangePolicy", "seccompProfile"})
+    check("without cluster access, 1.35 needs a choice of racks", "Set rack.enabled" in helm(version="1.35.0", cluster=None).stderr)
+    for choice in ("true", "false"):
+        value = f'rack={{"enabled": {choice}}}'
+        check("a choice needs no cluster access", render(value, cluster=None) == render(value))
+    check("the shared rack keeps its pods", pods(render(version="1.34.0", cluster=None)) == pods(render('rack={"enabled": false}', cluster=None)))
+    for value, has_controller in (('rollout={"enabled": false}', False), ('image={"tag": "0.1.2-arm"}', False), ('image={"tag": "0.1.20"}', True)):
+        objects = render(value)
+        check(f"the controller with {value}", (("Deployment", "log-timberline-rollout") in objects) == has_controller)
+        strategy = objects["StatefulSet", "log-timberline"]["spec"]["updateStrategy"]["type"]
+        check("pods are replaced in any case", strategy == ("OnDelete" if has_controller else "RollingUpdate"))
+    images = {pod["containers"][0]["image"] for pod in pods(render('image={"tag": "0.1.2"}', 'rollout={"imageTag": "0.1.3"}'))}
+    check("a downgrade can keep the controller", images == {"timberline:0.1.2", "timberline:0.1.3"})
+    own = {"topologyKey": "shelf", "labelSelector": {}}
+    affinity = {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "podAffinityTerm": own}]}}
+    pod = render(f"affinity={json.dumps(affinity)}")["StatefulSet", "log-timberline"]["spec"]["template"]["spec"]
+    terms = pod["affinity"]["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
+    check("the user's affinity is kept", [term["weight"] for term in terms] == [1, 100])
 
 
 def tier():
@@ -208,7 +236,7 @@ def tier():
         check("every volume is mounted", len(mounts) == len(volumes))
         check("no variable is set twice", len(environment(container)) == len(container["env"]))
         check("no token for the Kubernetes API", pod["automountServiceAccountToken"] is False)
-        accounts = [name for kind, name in objects if kind == "ServiceAccount"]
+        accounts = [name for kind, name in objects if kind == "ServiceAccount" and name != "log-timberline-rollout"]
         return environment(container), mounts, pod.get("serviceAccountName"), accounts
 
     def aws(names: dict) -> set:
@@ -349,7 +377,7 @@ def schema():
     check("every value has a schema", values.keys() == known.keys() - {"global"})
 
 
-for part in (schema, promises, secured, variants, tier, monitoring, consumers, refusals):
+for part in (schema, promises, secured, variants, platforms, tier, monitoring, consumers, refusals):
     before = checks
     part()
     print(f"ok: {part.__name__}, {checks - before} checks")

@@ -37,7 +37,7 @@ def effective(*flags, env=None):
             broker.terminate()
 
 
-command = [os.environ["RENDER"], "log", ROOT / "deploy/kubernetes/timberline", "logs", "1.37.0", f"config={json.dumps(config)}"]
+command = [os.environ["RENDER"], "log", ROOT / "deploy/kubernetes/timberline", "logs", "1.34.0", f"config={json.dumps(config)}"]
 brokers = next(item for item in yaml.safe_load_all(subprocess.check_output(command)) if item and item["kind"] == "StatefulSet")
 variables = brokers["spec"]["template"]["spec"]["containers"][0]["env"]
 from_chart = effective(env={item["name"]: item.get("value", "") for item in variables})

@@ -29,7 +29,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Diagnose and test",
         &["explain", "probe", "debug", "verify", "bench", "drill"],
     ),
-    ("Set up", &["generate", "completions"]),
+    ("Set up", &["generate", "rollout", "completions"]),
 ];
 
 /// Replaces clap's single list of commands with [`GROUPS`].

@@ -5,12 +5,12 @@
 {{/*
 Where the certificates come from. `given`: from a Secret that is not the chart's. `kept`: from the one that the chart made before. `made`: the chart makes them
 now. Rendered without a cluster (`helm template`, Argo CD, Flux's kustomize) nothing tells whether there are some, and new ones each time
-would lock everybody out: then it is `given`, too. In a cluster every namespace has the ConfigMap.
+would lock everybody out: then it is `given`, too.
 */}}
 {{- define "timberline.certificates" -}}
 {{- if and .Values.security.enabled (not .Values.security.secret) (not (.Values.security.certManager).brokerSecret) -}}
 {{- if lookup "v1" "Secret" .Release.Namespace (include "timberline.secretName" .) -}}kept
-{{- else if or (lookup "v1" "ConfigMap" .Release.Namespace "kube-root-ca.crt") (lookup "v1" "Namespace" "" "default") -}}made
+{{- else if include "timberline.hasCluster" . -}}made
 {{- else -}}given
 {{- end -}}
 {{- else if .Values.security.enabled -}}given
@@ -60,25 +60,30 @@ bytes for each name with its tag and length. Chart 0.1 has stored addresses as n
 {{/* The source of the volume /certificates. A key that everybody may read is refused, and brokers get no other entry of a Secret. */}}
 {{- define "timberline.certificateVolume" -}}
 {{- $managed := .Values.security.certManager | default dict -}}
-{{- if $managed.brokerSecret -}}
+{{- $bundle := .Values.security.caConfigMap -}}
 projected:
   defaultMode: 0440
   sources:
+    {{- with $bundle }}
+    - configMap: {name: {{ quote . }}, items: [{key: ca.crt, path: ca.pem}]}
+    {{- end }}
     - secret:
-        name: {{ $managed.brokerSecret | quote }}
-        items: [{key: ca.crt, path: ca.pem}, {key: tls.crt, path: broker.pem}, {key: tls.key, path: broker.key}]
+        name: {{ include "timberline.secretName" . | quote }}
+        items:
+          {{- if not $bundle }}
+          - {key: {{ empty $managed.brokerSecret | ternary "ca.pem" "ca.crt" }}, path: ca.pem}
+          {{- end }}
+          {{- if $managed.brokerSecret }}
+          - {key: tls.crt, path: broker.pem}
+          - {key: tls.key, path: broker.key}
     - secret:
         name: {{ required "security.certManager.adminSecret is required with brokerSecret" $managed.adminSecret | quote }}
         items: [{key: tls.crt, path: admin.pem}, {key: tls.key, path: admin.key}]
-{{- else -}}
-secret:
-  secretName: {{ include "timberline.secretName" . | quote }}
-  defaultMode: 0440
-  items:
-    {{- range list "ca.pem" "broker.pem" "broker.key" "admin.pem" "admin.key" }}
-    - {key: {{ . }}, path: {{ . }}}
-    {{- end }}
-{{- end -}}
+          {{- else }}
+          {{- range list "broker.pem" "broker.key" "admin.pem" "admin.key" }}
+          - {key: {{ . }}, path: {{ . }}}
+          {{- end }}
+          {{- end }}
 {{- end -}}
 
 {{/* The Secret by which Prometheus logs in; empty: it does not. Secrets of older releases have no certificate for it. */}}
@@ -99,7 +104,11 @@ secret:
 scheme: https
 tlsConfig:
   serverName: {{ include "timberline.name" $ }}.{{ $.Release.Namespace }}.svc
+  {{- if $.Values.security.caConfigMap }}
+  ca: {configMap: {name: {{ $.Values.security.caConfigMap | quote }}, key: ca.crt}}
+  {{- else }}
   ca: {secret: {name: {{ . }}, key: {{ empty $managed | ternary "ca.pem" "ca.crt" }}}}
+  {{- end }}
   cert: {secret: {name: {{ . }}, key: {{ empty $managed | ternary "prometheus.pem" "tls.crt" }}}}
   keySecret: {name: {{ . }}, key: {{ empty $managed | ternary "prometheus.key" "tls.key" }}}
 {{- end -}}

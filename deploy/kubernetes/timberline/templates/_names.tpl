@@ -22,7 +22,8 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{ include "timberline.selector" . }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
+{{- /* Flux appends its source's revision after a plus sign. That is no valid label, and would restart the brokers at every commit. */}}
+helm.sh/chart: {{ printf "%s-%s" .Chart.Name (splitList "+" .Chart.Version | first) | trunc 63 | trimAll "-." }}
 {{- end -}}
 
 {{/* An object's labels and annotations, from a list of the root, its labels and its annotations. The chart's own labels take precedence. */}}
@@ -36,6 +37,11 @@ annotations: {{- toYaml . | nindent 2 }}
 
 {{/* Not empty unless `enabled` is false. With --reuse-values, it can be absent, like every value that chart 0.1 lacks. */}}
 {{- define "timberline.enabled" -}}{{ if ne (toString .Values.enabled) "false" }}true{{ end }}{{- end -}}
+
+{{/* Not empty if `lookup` works, which it does not in `helm template` and Argo CD. Every namespace has the ConfigMap once it exists. */}}
+{{- define "timberline.hasCluster" -}}
+{{- if or (lookup "v1" "ConfigMap" .Release.Namespace "kube-root-ca.crt") (lookup "v1" "Namespace" "" "default") }}true{{ end -}}
+{{- end -}}
 
 {{/* Seconds of a span such as 60s, 2m or 500ms (rounded up). */}}
 {{- define "timberline.seconds" -}}

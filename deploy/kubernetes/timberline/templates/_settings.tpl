@@ -2,10 +2,6 @@
 {{- define "timberline.defaultEnv" -}}
 {{- $name := include "timberline.name" . -}}
 {{- $domain := include "timberline.domain" . -}}
-{{- $seeds := list -}}
-{{- range $number := untilStep 1 (add1 .Values.seeds | int) 1 -}}
-{{- $seeds = append $seeds (printf "%s-%d.%s:7072" $name $number $domain) -}}
-{{- end -}}
 - name: POD_NAME
   valueFrom: {fieldRef: {fieldPath: metadata.name}}
 - name: RACK
@@ -13,7 +9,8 @@
 - name: TIMBERLINE_BROKER__ID
   valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
 - {name: TIMBERLINE_STORAGE__DATA_DIR, value: /data/broker}
-- {name: TIMBERLINE_CLUSTER__SEEDS, value: {{ join "," $seeds | quote }}}
+- name: TIMBERLINE_CLUSTER__SEEDS
+  valueFrom: {configMapKeyRef: {name: {{ $name }}-seeds, key: seeds}}
 - {name: TIMBERLINE_LISTEN__GRPC, value: "0.0.0.0:7071"}
 - {name: TIMBERLINE_LISTEN__PEER, value: "0.0.0.0:7072"}
 - {name: TIMBERLINE_LISTEN__HTTP, value: "0.0.0.0:7073"}
@@ -50,7 +47,7 @@
 - {name: TIMBERLINE_ACCESS__MODE, value: enforce}
 - {name: TIMBERLINE_ACCESS__SUPER_USERS, value: admin}
 - {name: TIMBERLINE_ACCESS__METRICS_USERS, value: prometheus}
-# For commands in the pod, the roll gate among them.
+# For commands in the pod, the preStop hook among them.
 - {name: TIMBERLINE_TLS_CA, value: /certificates/ca.pem}
 - {name: TIMBERLINE_TLS_CERTIFICATE, value: /certificates/admin.pem}
 - {name: TIMBERLINE_TLS_KEY, value: /certificates/admin.key}

@@ -19,7 +19,7 @@
 {{- end }}
 {{- $ca := buildCustomCert (get $caData "ca.pem") (get $caData "ca.key") }}
 {{- $service := printf "%s.%s.svc" (include "timberline.name" .) .Release.Namespace }}
-{{- $names := list (printf "*.%s" (include "timberline.domain" .)) $service (printf "%s.%s" $service .Values.clusterDomain) "localhost" }}
+{{- $names := list (printf "*.%s" (include "timberline.domain" .)) $service (printf "%s.%s" $service .Values.clusterDomain) (include "timberline.name" .) "localhost" }}
 {{- $addresses := list "127.0.0.1" }}
 {{- range include "timberline.addedHosts" . | fromJsonArray }}
 {{- if regexMatch "^[0-9.]+$" . }}{{ $addresses = append $addresses . }}{{ else }}{{ $names = append $names . }}{{ end }}
