@@ -1,5 +1,6 @@
 """Testcontainers' Kafka modules start the Kafka image."""
 
+import os
 import subprocess
 from pathlib import Path
 
@@ -8,9 +9,9 @@ import pytest
 from testcontainers.community.kafka import KafkaContainer
 
 from tests.operations.containers.clients import exchange_records
-from tests.operations.helm.conftest import TOOLS
 
 HERE = Path(__file__).parent
+TOOLS = Path(os.environ["TOOLS"])
 IMAGE = "timberline:kafka-test"
 # Some modules choose KRaft by the version in the tag.
 VERSIONED = "timberline-kafka:8.0.0"

@@ -4,7 +4,6 @@ import json
 import os
 import secrets
 import subprocess
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -16,13 +15,8 @@ TOOLS = Path(os.environ["TOOLS"])
 
 @pytest.fixture(scope="session")
 def kubernetes(tmp_path_factory):
-    with api_server(tmp_path_factory.mktemp("kubernetes"), TOOLS / "kubernetes/bin") as variables:
-        yield variables
-
-
-@contextmanager
-def api_server(home, programs):
     """Returns the environment for kubectl and Helm."""
+    home, programs = tmp_path_factory.mktemp("kubernetes"), TOOLS / "kubernetes/bin"
     port, token = free_ports(), secrets.token_hex()
     subprocess.run(["openssl", "genrsa", "-out", home / "accounts.key", "2048"], check=True)
     (home / "tokens").write_text(f"{token},admin,1,system:masters\n")
