@@ -27,10 +27,11 @@
 {{- fail (printf "external.hosts needs an address for each of the %d brokers" (int $.Values.replicas)) -}}
 {{- end -}}
 
-{{/* A removed broker exits with code 5, and only a broker without replicas can be removed. */}}
+{{/* A removed broker exits with code 5, and only a broker without replicas can be removed. One without a volume has no data. */}}
 {{- $steps := "" -}}
 {{- range $id := untilStep (int .spec.replicas) (int $.Values.replicas) -1 -}}
-{{- $isRemoved := false -}}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name $id) -}}
+{{- $isRemoved := eq (dig "status" "phase" "Pending" $claim) "Pending" -}}
 {{- range lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name $id) | dig "status" "containerStatuses" list -}}
 {{- $codes := list (dig "state" "terminated" "exitCode" 0 . | int) (dig "lastState" "terminated" "exitCode" 0 . | int) -}}
 {{- if and (eq .name "broker") (not .ready) (has 5 $codes) }}{{ $isRemoved = true }}{{ end -}}
@@ -40,7 +41,7 @@
 {{- end -}}
 {{- end -}}
 {{- if $steps -}}
-{{- fail (printf "replicas cannot be lowered while those brokers belong to the cluster. Remove them, wait until they have exited, and repeat this upgrade:%s\nIf a removed broker's pod cannot run, use `kubectl scale statefulset %s --replicas=%d` first" $steps $name (int $.Values.replicas)) -}}
+{{- fail (printf "replicas cannot be lowered while those brokers belong to the cluster. Remove them, wait until they have exited, and repeat this upgrade:%s\nIf a broker has never joined, or a removed broker's pod cannot run, use `kubectl scale statefulset %s --replicas=%d` first" $steps $name (int $.Values.replicas)) -}}
 {{- end -}}
 
 {{- end -}}
