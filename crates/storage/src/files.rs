@@ -8,6 +8,7 @@ pub(crate) mod dirs;
 pub(crate) mod failed_writes;
 pub(crate) mod handles;
 pub(crate) mod partial_index;
+pub(crate) mod policy;
 pub(crate) mod pool;
 pub(crate) mod read_ahead;
 pub(crate) mod segment;
@@ -30,9 +31,10 @@ use crate::error::{Error, Result, full_or};
 use crate::files::dirs::Dirs;
 use crate::files::failed_writes::FailedWrites;
 use crate::files::handles::Handles;
+use crate::files::policy::Priority;
 use crate::files::pool::Pool;
 use crate::files::read_ahead::ReadAhead;
-use crate::files::spare::{Allowance, Spare};
+use crate::files::spare::Spare;
 use crate::ids::{FileId, ReplicaId, ReplicaSpec};
 use crate::options::StoreOptions;
 
@@ -186,10 +188,15 @@ impl Shared {
         Ok(())
     }
 
-    /// Refills the reserved space if the disk has room.
-    pub(crate) fn refill_spare(&self, logs: usize) {
-        let for_logs = (logs as u64 * spare::BYTES_PER_LOG).min(self.space.get().margin_bytes);
-        if let Err(error) = self.spare.fill(&*self.disk, &self.dir, for_logs) {
+    /// Refills the reserved space if the disk has room. `state_logs` are the sizes of the coordinators' logs.
+    pub(crate) fn refill_spare(&self, logs: usize, state_logs: &[u64]) {
+        let margin = self.space.get().margin_bytes;
+        let for_logs = (logs as u64 * spare::BYTES_PER_LOG).min(margin);
+        let sizes = state_logs
+            .iter()
+            .map(|size| spare::BYTES_PER_STATE_LOG.max(*size));
+        let for_state = sizes.sum::<u64>().min(margin / 2);
+        if let Err(error) = self.spare.fill(&*self.disk, &self.dir, for_logs, for_state) {
             tracing::debug!(%error, "could not reserve spare disk space");
         }
     }
@@ -197,14 +204,14 @@ impl Shared {
     /// Runs `work`, and retries on a full disk after freeing pooled files and then reserved space.
     pub(crate) fn with_spare<T>(
         &self,
-        need: Allowance,
+        priority: Priority,
         mut work: impl FnMut() -> Result<T>,
     ) -> Result<T> {
         loop {
             match work() {
                 Err(Error::StorageFull { wanted })
                     if self.free_pooled_file()
-                        || self.spare.release(&*self.disk, &self.dir, wanted, need) => {}
+                        || self.spare.release(&*self.disk, &self.dir, wanted, priority) => {}
                 other => return other,
             }
         }

@@ -58,6 +58,7 @@ pub use crate::entries::replay::EntryRef;
 pub use crate::error::FrameFault;
 pub use crate::files::age::is_expired;
 pub use crate::files::descriptors::{next_descriptor, raise_limit};
+pub use crate::files::policy::Admission;
 pub use crate::files::space::DiskSpace;
 pub use crate::files::{Listener, SyncKind};
 pub use crate::format::decision::{

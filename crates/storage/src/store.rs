@@ -25,8 +25,9 @@ use crate::disk::{DirLock, Disk, OpenMode};
 use crate::error::{Error, Result};
 use crate::files::ACCEPT_READ_ERRORS;
 use crate::files::Shared;
-use crate::files::space::{DiskSpace, Margin};
-use crate::files::spare::{Allowance, is_full};
+use crate::files::policy::Priority;
+use crate::files::space::DiskSpace;
+use crate::files::spare::is_full;
 use crate::ids::{ReplicaId, ReplicaSpec};
 use crate::options::{LogConfig, StoreOptions};
 use crate::raft::scheduler::{Queue, Scheduler};
@@ -173,7 +174,7 @@ impl Store {
                             &*disk,
                             dir,
                             RECOVERY_SPARE_STEP,
-                            Allowance::All,
+                            Priority::Essential,
                         ) => {}
                 Err(error) => return Err(error),
                 Ok(opened) => {
@@ -182,7 +183,7 @@ impl Store {
                         let removed = disk.remove_file(&signal).and_then(|()| disk.sync_dir(dir));
                         removed.map_err(Error::io(format!("removing {}", signal.display())))?;
                     }
-                    shared.refill_spare(0);
+                    shared.refill_spare(0, &[]);
                     return Ok(opened);
                 }
             }
@@ -191,13 +192,16 @@ impl Store {
 
     /// Refills the reserved space if the disk has room. Blocking.
     pub fn refill_spare(&self) {
-        self.shared().refill_spare(self.logs().len());
+        let logs = self.logs();
+        let state_logs = logs.iter().filter(|log| log.config().is_state_log);
+        let sizes = Vec::from_iter(state_logs.map(|log| log.segments().size_bytes()));
+        self.shared().refill_spare(logs.len(), &sizes);
     }
 
     /// Queries the file system for whether the disk is full or nearly full.
     pub fn is_full(&self) -> bool {
         let free = self.shared().least_free();
-        free.is_some_and(|(free, _)| free < FULL_BELOW) || !self.shared().has_room(0, Margin::Whole)
+        free.is_some_and(|(free, _)| free < FULL_BELOW) || !self.shared().has_room(0, Priority::New)
     }
 
     /// Updates [`Store::space`]. The margin applies from the first call. Blocking.

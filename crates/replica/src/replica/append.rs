@@ -298,7 +298,7 @@ impl<O: Host> Replica<O> {
                 log_start,
                 high_watermark,
             })
-        } else if target <= log_start && !log.has_uncommitted_start() {
+        } else if target <= log.committed_start() {
             Ok(self.acked_at(0))
         } else {
             let proposed = self.propose(&Proposal::LogStart(target), context);

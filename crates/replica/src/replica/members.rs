@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use timberline_consensus::{Change, NodeId, PeerView};
+use timberline_storage::Admission;
 
 use super::{BurstContext, Replica};
 use crate::heartbeats::ShardHeartbeats;
@@ -92,8 +93,7 @@ impl<O: Host> Replica<O> {
         best.map(|peer| peer.node)
     }
 
-    /// Rejects records unless the leader and a majority have room. Trims would otherwise wait behind
-    /// entries that cannot be committed.
+    /// Rejects records unless the leader and a majority have room.
     pub(super) fn check_space(&mut self, context: &BurstContext<'_, O>) -> Result<(), Rejection> {
         let mut full = context.host.full_brokers();
         let is_full = self.log().is_disk_full();
@@ -110,10 +110,10 @@ impl<O: Host> Replica<O> {
                     .iter()
                     .any(|peer| peer.node == voter.node && peer.active)
         });
-        match (with_room.count() * 2 > voters.len(), is_full) {
-            (true, false) => return Ok(()),
-            (true, true) => self.transfer_after_disk_error(&"the disk is full", context),
-            (false, _) => {}
+        match Admission::decide(voters.len(), full.len(), with_room.count(), is_full) {
+            Admission::Accept => return Ok(()),
+            Admission::Transfer => self.transfer_after_disk_error(&"the disk is full", context),
+            Admission::Reject => {}
         }
         full.sort_unstable();
         Err(Rejection::DiskFull(full))

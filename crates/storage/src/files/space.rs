@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use timberline_runtime::PastBug;
 
 use super::Shared;
+use super::policy::Priority;
 
 /// The margin is 5 % of the file system, up to this size.
 const MARGIN_MAX: u64 = 512 << 20;
@@ -28,13 +29,11 @@ pub struct DiskSpace {
     pub margin_bytes: u64,
 }
 
-/// The free space that a writer must leave.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Margin {
-    /// For new records and new replicas.
-    Whole,
-    /// For records that a leader has already accepted.
-    Half,
+impl DiskSpace {
+    /// The margin of a file system of this size.
+    pub fn margin_of(total_bytes: u64) -> u64 {
+        (total_bytes / 20).min(MARGIN_MAX)
+    }
 }
 
 /// The last measurement, less what has been allocated since.
@@ -54,7 +53,7 @@ impl Estimate {
             free_bytes: self.free.load(Ordering::Relaxed),
             margin_bytes: match PastBug::NoTrimWhenFull.is_injected() {
                 true => 0,
-                false => (total_bytes / 20).min(MARGIN_MAX),
+                false => DiskSpace::margin_of(total_bytes),
             },
         }
     }
@@ -98,15 +97,6 @@ impl Estimate {
             _ => space.free_bytes.saturating_sub(space.margin_bytes) / PREALLOCATION_DIVISOR,
         }
     }
-
-    fn has_room(&self, bytes: u64, margin: Margin) -> bool {
-        let space = self.get();
-        let kept = match margin {
-            Margin::Whole => space.margin_bytes,
-            Margin::Half => space.margin_bytes / 2,
-        };
-        space.free_bytes.saturating_sub(bytes) >= kept
-    }
 }
 
 impl Shared {
@@ -122,10 +112,11 @@ impl Shared {
     }
 
     /// Whether `bytes` fit. Queries the file system only if the estimate says that they do not.
-    pub(crate) fn has_room(&self, bytes: u64, margin: Margin) -> bool {
-        self.space.has_room(bytes, margin) || {
+    pub(crate) fn has_room(&self, bytes: u64, priority: Priority) -> bool {
+        let fits = || priority.fits(bytes, self.space.get(), self.options.spare_bytes);
+        fits() || {
             self.measure_space();
-            self.space.has_room(bytes, margin)
+            fits()
         }
     }
 }

@@ -11,28 +11,18 @@ use timberline_runtime::sync::Mutex;
 
 use crate::disk::{Disk, OpenMode};
 use crate::error::Error;
+use crate::files::policy::{Priority, ReserveSize};
 
 /// The name of the reserve file.
 const SPARE: &str = "spare";
 /// Enough for each log to start a segment.
 pub(super) const BYTES_PER_LOG: u64 = 20 << 10;
+/// A coordinator's log needs room for a snapshot and the changes after it before it can be trimmed.
+pub(super) const BYTES_PER_STATE_LOG: u64 = 1 << 20;
 /// Minimum bytes to release at a time.
 const RELEASE_MIN: u64 = 64 << 10;
 /// The reserve is refilled only if this many bytes remain free afterwards.
 const REFILL_MARGIN: u64 = 1 << 20;
-
-/// How much of the reserve an operation may use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Allowance {
-    /// None of the reserve.
-    None,
-    /// A quarter of the reserve.
-    Quarter,
-    /// All but half of the minimum size.
-    Half,
-    /// The whole reserve.
-    All,
-}
 
 /// The reserved space of one directory.
 #[derive(Debug, Default)]
@@ -52,7 +42,13 @@ impl Spare {
     }
 
     /// Refills the reserve if enough space is free. A later call retries after a failure.
-    pub(crate) fn fill(&self, disk: &dyn Disk, dir: &Path, for_logs: u64) -> std::io::Result<()> {
+    pub(crate) fn fill(
+        &self,
+        disk: &dyn Disk,
+        dir: &Path,
+        for_logs: u64,
+        for_state: u64,
+    ) -> std::io::Result<()> {
         let mut wanted = self.wanted.lock();
         *wanted = self.bytes.max(self.bytes / 2 + for_logs);
         if self.bytes == 0 {
@@ -60,26 +56,31 @@ impl Spare {
         }
         let file = disk.open(&dir.join(SPARE), OpenMode::CreateOrOpen)?;
         let has = file.len()?;
-        let lacks = wanted.saturating_sub(has);
+        let lacks = (*wanted + for_state).saturating_sub(has);
         if lacks == 0 || disk.free_bytes(dir)? < lacks + REFILL_MARGIN {
             return Ok(());
         }
-        file.reserve(has, *wanted)?;
+        file.reserve(has, has + lacks)?;
         // The reserve must survive a power loss, when it is needed most.
         file.sync()?;
         disk.sync_dir(dir)
     }
 
-    /// Releases part of the reserve. Returns false if nothing is left for `need`.
-    pub(crate) fn release(&self, disk: &dyn Disk, dir: &Path, bytes: u64, need: Allowance) -> bool {
-        if need == Allowance::None {
-            return false;
-        }
+    /// Releases part of the reserve. Returns false if nothing is left for this priority.
+    pub(crate) fn release(
+        &self,
+        disk: &dyn Disk,
+        dir: &Path,
+        bytes: u64,
+        priority: Priority,
+    ) -> bool {
         let wanted = self.wanted.lock();
-        let keep = match need {
-            Allowance::None | Allowance::Quarter => self.bytes.max(*wanted) / 4 * 3,
-            Allowance::Half => self.bytes / 2,
-            Allowance::All => 0,
+        let size = ReserveSize {
+            minimum: self.bytes,
+            for_logs: self.bytes.max(*wanted),
+        };
+        let Some(keep) = priority.reserve_floor(size) else {
+            return false;
         };
         let given = || {
             let file = disk.open(&dir.join(SPARE), OpenMode::Existing)?;

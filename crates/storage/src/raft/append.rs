@@ -11,8 +11,8 @@ use super::{Entry, LogState, Pending, RaftLog};
 use crate::bugs::Bug;
 use crate::error::{Error, Result};
 use crate::files::bad_sectors::is_blocked;
+use crate::files::policy::{CatchUpEvent, Priority};
 use crate::files::segment::Segment;
-use crate::files::spare::Allowance;
 use crate::format::decision::Decision;
 use crate::format::effects::{Effects, Payload};
 use crate::format::file_header::{FIRST_FRAME, FileHeader};
@@ -314,8 +314,7 @@ impl RaftLog {
             body: parts.body,
         });
         self.segments.grow(len);
-        self.space.rejected_snapshots.store(0, Ordering::Relaxed);
-        self.space.lacks_room.store(false, Ordering::Relaxed);
+        self.space.record(CatchUpEvent::Stored);
         self.enqueue(state);
         Ok(Appended {
             index: header.index,
@@ -370,21 +369,10 @@ impl RaftLog {
         len: u64,
         kind: EntryKind,
     ) -> Result<Arc<Segment>> {
-        let config = self.config();
-        let need = match kind {
-            _ if config.makes_space => Allowance::All,
-            // Moving a replica off a full disk requires membership changes.
-            EntryKind::LogStart
-            | EntryKind::Tier
-            | EntryKind::Decision
-            | EntryKind::Noop
-            | EntryKind::Config => Allowance::Half,
-            _ if config.is_state_log => Allowance::Quarter,
-            _ => Allowance::None,
-        };
+        let priority = Priority::of_log(&self.config()).of_entry(kind);
         let small = matches!(kind, EntryKind::LogStart | EntryKind::Tier);
         let shared = self.shared.clone();
-        let found = shared.with_spare(need, || self.find_file(state, len, small));
+        let found = shared.with_spare(priority, || self.find_file(state, len, small));
         shared
             .failed_writes
             .record(self.spec.replica, found.as_ref().err());
@@ -398,11 +386,7 @@ impl RaftLog {
         small: bool,
     ) -> Result<Arc<Segment>> {
         let config = self.config();
-        let limit = self
-            .shared
-            .space
-            .segment_bytes(config.segment_bytes)
-            .max(FIRST_FRAME + len);
+        let limit = self.segment_limit().max(FIRST_FRAME + len);
         self.reopen_tail(state);
         let active = self.segments.read().last().cloned();
         if let Some(active) = active.filter(|_| !state.tail_closed) {

@@ -10,8 +10,8 @@ use timberline_runtime::PastBug;
 use super::{LogState, RaftLog};
 use crate::error::{Error, Result};
 use crate::files::Shared;
+use crate::files::policy::Priority;
 use crate::files::segment::Segment;
-use crate::files::spare::Allowance;
 use crate::format::membership::Membership;
 use crate::format::position::LogPosition;
 use crate::ids::FileId;
@@ -212,6 +212,6 @@ impl RaftLog {
                 return Ok(());
             }
         }
-        (self.shared).with_spare(Allowance::Half, || self.start_next_file(&mut state))
+        (self.shared).with_spare(Priority::FreesSpace, || self.start_next_file(&mut state))
     }
 }

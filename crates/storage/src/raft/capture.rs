@@ -6,8 +6,8 @@ use timberline_runtime::PastBug;
 
 use super::{LogState, RaftLog};
 use crate::bugs::Bug;
+use crate::files::policy::Priority;
 use crate::files::segment::Segment;
-use crate::files::space::Margin;
 use crate::format::table::{TableFile, TableReplica};
 use crate::format::tier::TierState;
 
@@ -130,7 +130,7 @@ impl RaftLog {
         // A transfer gives way before clients' records are rejected.
         let margin = self.shared.space.get().margin_bytes;
         if retained_bytes > self.shared.options.pinned_bytes_max
-            || retained_bytes > 0 && !self.shared.has_room(margin, Margin::Whole)
+            || retained_bytes > 0 && !self.shared.has_room(margin, Priority::New)
         {
             state.pins.release();
             drop_count = below;

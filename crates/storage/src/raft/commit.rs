@@ -60,9 +60,9 @@ impl RaftLog {
             self.change_tier(|state| state.commit(at.term, at.index, &pointer));
         }
         if let Some(start) = log_start {
-            if start >= self.space.uncommitted_start.load(Ordering::Relaxed) {
-                self.space.uncommitted_start.store(0, Ordering::Relaxed);
-            }
+            self.space
+                .committed_start
+                .fetch_max(start, Ordering::Relaxed);
             self.segments.advance_start(start);
             self.shared.want_checkpoint();
         }

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use super::{LogState, RaftLog};
 use crate::Ages;
 use crate::error::{Error, Result};
+use crate::files::policy::Priority;
 use crate::files::segment::Segment;
-use crate::files::spare::Allowance;
 use crate::format::decision::Decision;
 use crate::format::file_header::FIRST_FRAME;
 use crate::format::frame::EntryKind;
@@ -282,14 +282,14 @@ impl RaftLog {
         {
             let limit = self.config().segment_bytes.max(FIRST_FRAME + len);
             return (self.shared)
-                .with_spare(Allowance::Half, || self.start_file(state, len, limit));
+                .with_spare(Priority::FreesSpace, || self.start_file(state, len, limit));
         }
         let leaves_nothing =
             start.is_some_and(|start| start >= end) && newest.is_some_and(|first| first < end);
         if leaves_nothing {
             let limit = self.config().segment_bytes.max(FIRST_FRAME + len);
             let shared = self.shared.clone();
-            match shared.with_spare(Allowance::Half, || self.start_file(state, len, limit)) {
+            match shared.with_spare(Priority::FreesSpace, || self.start_file(state, len, limit)) {
                 Err(Error::StorageFull { .. }) => {}
                 other => return other,
             }

@@ -9,8 +9,8 @@ use super::{LogState, RaftLog};
 use crate::Ages;
 use crate::error::{Error, Result, full_or};
 use crate::files::bad_sectors::is_blocked;
+use crate::files::policy::Priority;
 use crate::files::segment::{PAGE, Segment};
-use crate::files::spare::Allowance;
 use crate::format::footer::Footer;
 use crate::format::index::SparseIndex;
 use crate::format::kind::SegmentKind;
@@ -218,7 +218,7 @@ impl PendingSeal {
         // A segment cannot be deleted while it waits for its footer.
         let mut result = log
             .shared
-            .with_spare(Allowance::Half, || self.write_footer());
+            .with_spare(Priority::FreesSpace, || self.write_footer());
         if self.file.segment.is_deleted() {
             result = Ok(());
         }

@@ -1,32 +1,48 @@
-//! How a log behaves on a full disk: what it still accepts, and how a follower frees space without
-//! the entries that it cannot store (ADR 0063).
+//! Applies the decisions of `files::policy` to a log, and lets a follower free space without the entries
+//! that it cannot store (ADR 0063).
+//!
+//! **Invariant.** The log start may be ahead of the committed entries, also after a restart. Only
+//! [`RaftLog::committed_start`] is known to survive a change of the leader.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+
+use timberline_runtime::sync::Mutex;
 
 use super::RaftLog;
 use crate::error::{Error, Result};
-use crate::files::space::Margin;
-use crate::files::spare::Allowance;
+use crate::files::policy::{CatchUp, CatchUpEvent, Priority, Urgency};
 use crate::format::frame::{EntryKind, frame_len};
 use crate::format::tier::TierState;
+
+/// The segment size of a coordinator's log on a full disk. Its trims then free space early.
+const STATE_SEGMENT_BYTES_WHEN_FULL: u64 = 128 << 10;
 
 /// State that is not stored.
 #[derive(Debug, Default)]
 pub(crate) struct LogSpace {
     pub(crate) staged_bytes: AtomicU64,
     pub(super) appended_bytes: AtomicU64,
-    /// Replicated entries or a snapshot did not fit, and nothing has been written since.
-    pub(crate) lacks_room: AtomicBool,
-    /// The leader's last index in its previous response.
-    leader_last_index: AtomicU64,
-    /// The leader had not committed that index by its next response.
-    is_commit_stalled: AtomicBool,
-    /// A log start that was applied although no committed entry is known to cover it, or 0.
-    pub(super) uncommitted_start: AtomicI64,
-    /// The snapshots that did not fit since the last write.
-    pub(super) rejected_snapshots: AtomicU64,
+    pub(super) committed_start: AtomicI64,
+    /// Never held during I/O.
+    follower: Mutex<Follower>,
     prefers_entries_until: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Follower {
+    catch_up: CatchUp,
+    /// The leader's last index in its previous response.
+    leader_last_index: u64,
+    /// The leader had not committed that index by its next response.
+    is_commit_stalled: bool,
+}
+
+impl LogSpace {
+    pub(crate) fn record(&self, event: CatchUpEvent) {
+        let mut follower = self.follower.lock();
+        follower.catch_up = follower.catch_up.after(event);
+    }
 }
 
 /// What a leader no longer needs on local disks.
@@ -34,8 +50,6 @@ pub(crate) struct LogSpace {
 pub struct Obsolete {
     /// The leader's log start.
     pub log_start: i64,
-    /// See [`RaftLog::has_uncommitted_start`].
-    pub is_uncommitted: bool,
     /// The committed tier entry.
     pub tier: TierState,
 }
@@ -43,13 +57,30 @@ pub struct Obsolete {
 impl RaftLog {
     /// Whether this log is written regardless of the margin of free space.
     pub fn ignores_margin(&self) -> bool {
-        let config = self.config();
-        config.is_state_log || config.makes_space
+        Priority::of_log(&self.config()) > Priority::New
     }
 
     /// Whether the free space is below the margin.
     pub fn is_disk_full(&self) -> bool {
-        !self.shared.has_room(0, Margin::Whole)
+        !self.shared.has_room(0, Priority::New)
+    }
+
+    /// The size at which the active segment is rolled.
+    pub(super) fn segment_limit(&self) -> u64 {
+        let config = self.config();
+        let limit = self.shared.space.segment_bytes(config.segment_bytes);
+        match config.is_state_log && self.is_disk_full() {
+            true => limit.min(STATE_SEGMENT_BYTES_WHEN_FULL),
+            false => limit,
+        }
+    }
+
+    fn urgency(&self, frees_space: bool) -> Urgency {
+        match (frees_space, self.is_commit_stalled()) {
+            (true, _) => Urgency::FreesSpace,
+            (false, true) => Urgency::Awaited,
+            (false, false) => Urgency::Routine,
+        }
     }
 
     /// Reserves space for a follower's entries of one kind.
@@ -62,47 +93,40 @@ impl RaftLog {
         // The segment of the last committed entry is deleted only once a later one is committed.
         let frees_space = self.segments.log_start() >= state.tail.next_offset
             && self.segments.size_bytes() > 2 * bytes;
-        let may_wait = kind == EntryKind::Data && !frees_space && !self.is_commit_stalled();
-        let reserved =
-            if may_wait && !self.shared.has_room(bytes, Margin::Half) && !self.ignores_margin() {
-                Err(Error::StorageFull { wanted: bytes })
-            } else {
-                let need = if frees_space {
-                    Allowance::Half
-                } else {
-                    Allowance::None
-                };
-                let len = frame_len(bytes as usize);
-                (self.shared)
-                    .with_spare(need, || self.writable_file(&mut state, len, kind).map(drop))
-            };
+        let priority =
+            Priority::of_log(&self.config()).of_replicated(kind, self.urgency(frees_space));
+        // Higher priorities are tried, because the segment may have preallocated space.
+        let reserved = if priority < Priority::Awaited && !self.shared.has_room(bytes, priority) {
+            Err(Error::StorageFull { wanted: bytes })
+        } else {
+            let len = frame_len(bytes as usize);
+            (self.shared).with_spare(priority, || {
+                self.writable_file(&mut state, len, kind).map(drop)
+            })
+        };
         if matches!(reserved, Err(Error::StorageFull { .. })) {
-            self.space.lacks_room.store(true, Ordering::Relaxed);
+            self.space.record(CatchUpEvent::DidNotFit);
         }
         reserved
     }
 
     /// Whether this follower could not store what its leader last sent.
     pub fn lacks_room(&self) -> bool {
-        self.space.lacks_room.load(Ordering::Relaxed)
+        let catch_up = self.space.follower.lock().catch_up;
+        !matches!(catch_up, CatchUp::Following | CatchUp::Retrying)
     }
 
     /// Records the leader's indexes. Between two calls, a majority with room must have had time to
     /// commit.
     pub fn observe_leader(&self, commit_index: u64, last_index: u64) {
-        let due = self
-            .space
-            .leader_last_index
-            .swap(last_index, Ordering::Relaxed);
-        let is_stalled = commit_index < due.min(last_index);
-        self.space
-            .is_commit_stalled
-            .store(is_stalled, Ordering::Relaxed);
+        let mut follower = self.space.follower.lock();
+        follower.is_commit_stalled = commit_index < follower.leader_last_index.min(last_index);
+        follower.leader_last_index = last_index;
     }
 
     /// Whether the leader cannot commit without this follower, which may then use the whole margin.
     pub fn is_commit_stalled(&self) -> bool {
-        self.space.is_commit_stalled.load(Ordering::Relaxed)
+        self.space.follower.lock().is_commit_stalled
     }
 
     /// Applies the leader's trims before their commit. Call this only if they wait behind entries that
@@ -111,7 +135,6 @@ impl RaftLog {
         let state = self.state.lock();
         let start = super::proposed_start(&state.entries).min(state.committed.next_offset);
         if start > self.segments.log_start() {
-            self.space.uncommitted_start.store(start, Ordering::Relaxed);
             self.segments.advance_start(start);
             self.shared.want_checkpoint();
         }
@@ -122,7 +145,6 @@ impl RaftLog {
         let _state = self.state.lock();
         Obsolete {
             log_start: self.segments.log_start(),
-            is_uncommitted: self.has_uncommitted_start(),
             tier: self.tier(),
         }
     }
@@ -135,9 +157,6 @@ impl RaftLog {
         }
         let (before, end) = (self.segments.log_start(), state.committed.next_offset);
         let start = leader.log_start.min(end);
-        if leader.is_uncommitted && start > before {
-            self.space.uncommitted_start.store(start, Ordering::Relaxed);
-        }
         if leader.tier.index > state.committed.index {
             let tier = leader.tier.up_to(end);
             self.change_tier(|own| own.commit(tier.term, tier.index, &tier.pointer));
@@ -153,42 +172,43 @@ impl RaftLog {
             .map(|file| file.first.next_offset);
         if start >= state.tail.next_offset && active.is_some_and(|first| first < start) {
             // The next call tries again.
-            let _ = (self.shared).with_spare(Allowance::Half, || self.start_next_file(&mut state));
+            let _ =
+                (self.shared).with_spare(Priority::FreesSpace, || self.start_next_file(&mut state));
         }
     }
 
-    /// Whether other replicas may keep a lower log start, because this one has applied a
-    /// trim before its commit.
-    pub fn has_uncommitted_start(&self) -> bool {
-        self.space.uncommitted_start.load(Ordering::Relaxed) > 0
+    /// The highest log start that an entry has committed since the log was opened.
+    pub fn committed_start(&self) -> i64 {
+        self.space.committed_start.load(Ordering::Relaxed)
     }
 
-    /// Whether a snapshot of this size may be received. It may use the margin if it replaces a larger
-    /// log, or if a commit waits for it.
-    pub fn has_room_for_snapshot(&self, total_bytes: u64) -> bool {
+    pub(crate) fn snapshot_priority(&self, total_bytes: u64) -> Priority {
+        let urgency = self.urgency(total_bytes < self.segments.size_bytes());
+        Priority::of_log(&self.config()).of_snapshot(urgency)
+    }
+
+    /// Decides and records whether a snapshot of this size may be received.
+    pub fn admit_snapshot(&self, total_bytes: u64) -> bool {
         let missing = total_bytes.saturating_sub(self.staged_bytes());
-        let fits = self.shared.has_room(missing, Margin::Whole) || self.ignores_margin() || {
-            let free = self.shared.space.get().free_bytes;
-            match total_bytes < self.segments.size_bytes() {
-                true => missing <= free + self.shared.options.spare_bytes / 2,
-                false => missing <= free && self.is_commit_stalled(),
-            }
-        };
-        self.space.lacks_room.store(!fits, Ordering::Relaxed);
+        let fits = self.ignores_margin()
+            || self
+                .shared
+                .has_room(missing, self.snapshot_priority(total_bytes));
+        self.space.record(match fits {
+            true => CatchUpEvent::SnapshotFits,
+            false => CatchUpEvent::DidNotFit,
+        });
         fits
     }
 
     /// Records that a snapshot was given up for lack of room.
     pub fn reject_snapshot(&self) {
-        self.space
-            .rejected_snapshots
-            .fetch_add(1, Ordering::Relaxed);
+        self.space.record(CatchUpEvent::SnapshotGivenUp);
     }
 
-    /// Whether this follower depends on a snapshot that does not fit. The leader offers one again only
-    /// if it lacks the entries.
+    /// Whether this follower depends on a snapshot that does not fit.
     pub fn cannot_catch_up(&self) -> bool {
-        self.lacks_room() && self.space.rejected_snapshots.load(Ordering::Relaxed) > 1
+        self.space.follower.lock().catch_up == CatchUp::Stuck
     }
 
     /// Makes followers catch up with entries, which need no room for a second copy of the log.

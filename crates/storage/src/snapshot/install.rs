@@ -26,8 +26,8 @@ use crate::bugs::Bug;
 use crate::disk::{DiskFile, OpenMode};
 use crate::error::{Error, Result, full_or};
 use crate::files::Shared;
+use crate::files::policy::CatchUpEvent;
 use crate::files::segment::Segment;
-use crate::files::spare::Allowance;
 use crate::format::effects::{Effects, Payload, validate_frame};
 use crate::format::file_header::{FIRST_FRAME, FileHeader};
 use crate::format::footer::Footer;
@@ -264,7 +264,9 @@ impl Install {
             return Ok(());
         }
         let shared = Arc::clone(&self.log.shared);
-        let file = shared.with_spare(self.allowance(), || self.open(segment))?;
+        let file = shared.with_spare(self.log.snapshot_priority(self.total_bytes()), || {
+            self.open(segment)
+        })?;
         file.write_at(pos, &[bytes])
             .map_err(|e| full_or(e, bytes.len() as u64, self.io(segment, "writing")))?;
         let stage = &mut self.stages[segment];
@@ -288,14 +290,6 @@ impl Install {
             .sum()
     }
 
-    /// A snapshot that replaces a larger log frees space.
-    fn allowance(&self) -> Allowance {
-        match self.total_bytes() < self.log.segments().size_bytes() {
-            true => Allowance::Half,
-            false => Allowance::None,
-        }
-    }
-
     /// Returns the staged file, creating and preallocating it if necessary.
     fn open(&mut self, segment: usize) -> Result<Arc<dyn DiskFile>> {
         let stage = &self.stages[segment];
@@ -303,7 +297,7 @@ impl Install {
             return Ok(file);
         }
         let end = self.manifest.segments[segment].end();
-        if !self.log.has_room_for_snapshot(self.total_bytes()) {
+        if !self.log.admit_snapshot(self.total_bytes()) {
             return Err(Error::StorageFull { wanted: end });
         }
         let shared = &self.log.shared;
@@ -317,7 +311,7 @@ impl Install {
             file: Some(file.clone()),
         });
         if let Err(e) = reserved {
-            self.log.space.lacks_room.store(true, Ordering::Relaxed);
+            self.log.space.record(CatchUpEvent::DidNotFit);
             let error = full_or(e, end, self.io(segment, "extending"));
             self.discard(segment);
             return Err(error);
@@ -463,7 +457,9 @@ impl Install {
     /// the entries, [`Error::StorageFull`], [`Error::Poisoned`], I/O errors.
     pub fn finish(&mut self) -> Result<()> {
         let shared = Arc::clone(&self.log.shared);
-        shared.with_spare(self.allowance(), || self.try_finish())
+        shared.with_spare(self.log.snapshot_priority(self.total_bytes()), || {
+            self.try_finish()
+        })
     }
 
     fn try_finish(&mut self) -> Result<()> {

@@ -15,8 +15,8 @@ use crate::bugs::Bug;
 use crate::disk::DiskFile;
 use crate::error::{Error, Result};
 use crate::files::SyncKind;
+use crate::files::policy::Priority;
 use crate::files::segment::Segment;
-use crate::files::spare::Allowance;
 use crate::format::table::incremental::{Incremental, Update};
 use crate::format::table::{Table, TableReplica};
 use crate::raft::unsynced::WriteBack;
@@ -341,7 +341,7 @@ impl Store {
         let bytes = table.encode();
         // Deletions need a checkpoint to complete, so all spare space may be used.
         let reserve = || Table::reserve(&*file, bytes.len() as u64);
-        match shared.with_spare(Allowance::All, reserve) {
+        match shared.with_spare(Priority::Essential, reserve) {
             Err(full @ Error::StorageFull { .. }) => Err(full),
             _ => shared.fatal(Table::put(&*file, &bytes)),
         }

@@ -76,7 +76,6 @@ async fn reclaim(peers: &Peers, leader: i32, logs: Vec<(Arc<RaftLog>, u64)>) {
                 log.observe_leader(records.commit_index, records.last_index);
                 log.delete_obsolete(&Obsolete {
                     log_start: records.log_start,
-                    is_uncommitted: records.is_uncommitted,
                     tier,
                 });
             }
@@ -100,7 +99,7 @@ pub(crate) fn respond(topology: &Topology, request: &pb::ObsoleteRequest) -> pb:
             at,
             pb::ObsoleteRecords {
                 log_start: obsolete.log_start,
-                is_uncommitted: obsolete.is_uncommitted,
+                is_uncommitted: true,
                 commit_index: log.commit_index(),
                 last_index: log.last_index(),
                 tier: obsolete.tier.encode(),

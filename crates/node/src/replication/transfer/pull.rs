@@ -270,12 +270,11 @@ impl Pull {
         let obsolete = Obsolete {
             log_start: manifest.log_start,
             tier: manifest.tier,
-            ..Obsolete::default()
         };
         for _ in 0..ROOM_CHECKS {
             let log = Arc::clone(&self.log);
             let fits = timberline_runtime::spawn_blocking(move || {
-                let fits = log.has_room_for_snapshot(wanted);
+                let fits = log.admit_snapshot(wanted);
                 if !fits || log.segments().log_start() < obsolete.log_start {
                     log.delete_obsolete(&obsolete);
                 }

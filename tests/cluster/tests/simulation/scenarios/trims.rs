@@ -49,6 +49,46 @@ async fn a_new_leader_accepts_an_acknowledged_offset() {
     trim_after_failover(Some(3)).await;
 }
 
+/// A log start can be ahead of the entries, and a restart forgets why. Only an entry makes it durable.
+#[apply(scenario!)]
+async fn a_trim_that_is_repeated_after_a_restart_is_committed_again() {
+    let mut cluster = Cluster::start_for_failover(3).await;
+    cluster.topic("t", 1, 3).await;
+    let leader = cluster.preferred_leader("t", 0).await;
+    for _ in 0..3 {
+        put(cluster.at(leader).channel(), once("t", 0, "v", None))
+            .await
+            .unwrap();
+    }
+    let options = ClientOptions::default().bootstrap(cluster.addresses());
+    let admin = Client::connect(options).await.unwrap().admin();
+    let target = [TrimTarget {
+        partition: 0,
+        before_offset: Some(2),
+    }];
+    assert_eq!(
+        admin.trim("t", &target, false).await.unwrap()[0].result,
+        Ok(2)
+    );
+    for id in 1..=3 {
+        cluster.at_mut(id).stop().await;
+    }
+    cluster.start_all().await;
+    cluster.in_sync("t", 3).await;
+    cluster.preferred_leader("t", 0).await;
+    let options = ClientOptions::default().bootstrap(cluster.addresses());
+    let admin = Client::connect(options).await.unwrap().admin();
+    let size = async || admin.describe_topic("t").await.unwrap().partitions[0].size_bytes;
+    for needs_entry in [true, false] {
+        let before = size().await;
+        assert_eq!(
+            admin.trim("t", &target, false).await.unwrap()[0].result,
+            Ok(2)
+        );
+        assert_eq!(size().await > before, needs_entry);
+    }
+}
+
 fn size_on_disk(member: &Member, topic: &Bytes) -> u64 {
     let id = String::from_iter(topic.iter().map(|byte| format!("{byte:02x}")));
     let mut files = member.disk.files();
