@@ -64,6 +64,10 @@ named! {
         Move = "move",
         /// Balances replicas across brokers.
         Balance = "balance",
+        /// Adds or removes replicas of every partition of a topic.
+        ReplicationFactor = "replication-factor",
+        /// Restores topics from a restore point.
+        Restore = "restore",
     }
 }
 
@@ -94,14 +98,15 @@ pub struct Operation {
     pub state: OperationState,
     /// The affected broker, if any.
     pub broker_id: Option<i32>,
-    /// The affected partition, if any.
+    /// The affected partition, if any. Partition -1 stands for the whole topic.
     pub partition: Option<(TopicId, i32)>,
     /// The start time in milliseconds since the Unix epoch.
     pub started_at_ms: i64,
     /// The end time; `None` while running.
     pub ended_at_ms: Option<i64>,
     /// The number of completed steps. A step is a leadership transfer in a drain, a moved replica
-    /// in a decommission, and a move in other operations.
+    /// in a decommission, a partition for a replication factor, a topic in a restore, and otherwise
+    /// a move.
     pub done: i64,
     /// The total number of steps.
     pub total: i64,
@@ -149,6 +154,8 @@ pub struct BalancePlan {
     pub estimate: Option<CopyEstimate>,
     /// Whether continuous balancing is on.
     pub is_continuous: bool,
+    /// Why more moves may be needed than can be planned now, such as an offline broker.
+    pub obstacle: Option<String>,
 }
 
 /// The expected effect of adding and removing replicas.

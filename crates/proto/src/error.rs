@@ -97,15 +97,15 @@ reasons! {
     /// A configuration key is unknown or unsupported, or its value is out of range.
     InvalidConfig = "INVALID_CONFIG", InvalidArgument, false, "See the keys with `timberline explain`.";
     /// The replication factor exceeds the number of brokers.
-    InvalidReplicationFactor = "INVALID_REPLICATION_FACTOR", InvalidArgument, false, "Use a replication factor no larger than the number of brokers.";
+    InvalidReplicationFactor = "INVALID_REPLICATION_FACTOR", InvalidArgument, false, "Use a replication factor no larger than the number of active brokers that are online; see `timberline cluster brokers`.";
     /// No broker with this ID is registered.
     UnknownBroker = "UNKNOWN_BROKER", NotFound, false, "See the brokers with `timberline cluster brokers`.";
     /// Another broker with this ID is running.
     BrokerIdInUse = "BROKER_ID_IN_USE", FailedPrecondition, false, "Give each broker a unique ID, or stop the other broker first.";
     /// The broker's state, such as draining or decommissioning, does not allow this operation.
-    BrokerState = "BROKER_STATE", FailedPrecondition, false, "See the brokers' states with `timberline cluster brokers`; `timberline broker undrain` makes one active again.";
+    BrokerState = "BROKER_STATE", FailedPrecondition, false, "See the brokers' states and free space with `timberline cluster info`. Free space on a broker without room, or make a drained one active with `timberline broker undrain`.";
     /// Too few other brokers are active to take the replicas.
-    NotEnoughBrokers = "NOT_ENOUGH_BROKERS", FailedPrecondition, false, "Add a broker first, or undrain one.";
+    NotEnoughBrokers = "NOT_ENOUGH_BROKERS", FailedPrecondition, false, "See the brokers' states and free space with `timberline cluster info`. Start or undrain the missing brokers, free space, or add a broker.";
     /// The partition is already being reassigned.
     ReassignmentInProgress = "REASSIGNMENT_IN_PROGRESS", FailedPrecondition, false, "Wait for the reassignment to finish, or cancel it.";
     /// A majority of the partition's replicas is alive, so unclean recovery is unnecessary.

@@ -113,7 +113,7 @@ pub fn problems(view: &ClusterInfoResponse) -> Vec<Problem> {
         count,
         "broker",
         &what,
-        "See `timberline explain DiskFillsSoon`.",
+        "See `timberline explain WritesRejected`.",
     );
 
     let count = sum(|state| state.damaged_partitions.unwrap_or(0).into());

@@ -47,3 +47,6 @@ pub const INCREMENTAL_CHECKPOINTS_LEVEL: u32 = 16;
 
 /// The level from which a delay topic copies waiting records to its end, to delete old segments.
 pub const DELAY_COPIES_LEVEL: u32 = 17;
+
+/// The level from which changes of a replication factor and restores are recorded as operations.
+pub const TOPIC_OPERATIONS_LEVEL: u32 = 18;

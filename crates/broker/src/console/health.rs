@@ -15,6 +15,8 @@ pub(super) struct Report {
     unknown: Vec<i32>,
     room_to_repair: String,
     copy_progress: Option<String>,
+    /// One line for each running operation.
+    operations: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -60,11 +62,28 @@ pub(super) fn report(
             .map(|problem| problem.text)
             .collect(),
         warnings: warnings.collect(),
+        operations: cluster.operations().iter().map(operation_line).collect(),
         unknown,
         room_to_repair: repair_outlook(&view).text,
         copy_progress: view
             .copy_progress
             .map(|at| CopyProgress::from(at).to_string()),
+    }
+}
+
+fn operation_line(operation: &v1::Operation) -> String {
+    let kind = super::timeline::operation_name(operation.kind());
+    let broker = operation
+        .broker_id
+        .map(|id| format!(" of broker {id}"))
+        .unwrap_or_default();
+    let line = format!(
+        "{kind}{broker}, {} of {} done",
+        operation.done, operation.total
+    );
+    match operation.message.as_str() {
+        "" => line,
+        message => format!("{line}; {message}"),
     }
 }
 

@@ -124,12 +124,14 @@ fn broker_state(kind: BrokerEventKind) -> Option<&'static str> {
     })
 }
 
-fn operation_name(kind: OperationKind) -> &'static str {
+pub(super) fn operation_name(kind: OperationKind) -> &'static str {
     match kind {
         OperationKind::Drain => "drain",
         OperationKind::Decommission => "decommission",
         OperationKind::Move => "move",
         OperationKind::Balance => "balance",
+        OperationKind::ReplicationFactor => "replication-factor",
+        OperationKind::Restore => "restore",
         OperationKind::Unspecified => "operation",
     }
 }

@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
 
 /// The features of each level. Levels below that of compaction are enabled on first use.
-const LEVELS: [(u32, &str); 16] = [
+const LEVELS: [(u32, &str); 17] = [
     (
         2,
         "users, ACLs, quotas; classic groups survive coordinator failover",
@@ -54,6 +54,10 @@ const LEVELS: [(u32, &str); 16] = [
     (
         17,
         "delay topics that free the space behind distant records",
+    ),
+    (
+        18,
+        "`broker operations` lists restores and changes of a replication factor",
     ),
 ];
 const NEWEST: u32 = LEVELS[LEVELS.len() - 1].0;

@@ -189,6 +189,7 @@ impl Admin {
                 moves: response.moves.into_iter().map(ReplicaMove::from).collect(),
                 estimate: response.estimate.map(CopyEstimate::from),
                 is_continuous: response.continuous,
+                obstacle: Some(response.obstacle).filter(|text| !text.is_empty()),
             })
         })
     }

@@ -14,16 +14,17 @@ pub(crate) mod plan;
 pub(crate) mod positions;
 mod source;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::health::show_bytes;
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 use timberline_proto::v1;
 use timberline_state::metadata::plan::unknown_topic_named;
-use timberline_state::metadata::table::{Topic, id_bytes};
+use timberline_state::metadata::table::{Topic, id_bytes, topic_id};
 use timberline_state::topic::config::TopicConfig;
 use timberline_state::topic::name::is_internal;
 
@@ -279,6 +280,38 @@ pub(crate) async fn statuses(backup: &Backup) -> Vec<v1::RestoreStatus> {
     statuses_of(backup, &restored_topics(replicas, |_| true)).await
 }
 
+/// What each restore has left to do, or its first error, by the ID of its operation.
+fn describe_operations(
+    topics: &[Arc<Topic>],
+    statuses: &[v1::RestoreStatus],
+) -> BTreeMap<String, String> {
+    let mut by_operation: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (topic, status) in topics.iter().zip(statuses) {
+        if let Some(id) = topic
+            .restore
+            .as_ref()
+            .and_then(|restore| topic_id(&restore.operation_id))
+        {
+            by_operation.entry(id.to_string()).or_default().push(status);
+        }
+    }
+    let describe = |own: Vec<&v1::RestoreStatus>| {
+        if let Some(failing) = own.iter().find(|status| !status.error.is_empty()) {
+            return format!("{}, {}", failing.topic, failing.error);
+        }
+        let loading: i32 = own.iter().map(|status| status.loading_partitions).sum();
+        let bytes: i64 = own.iter().map(|status| status.pending_bytes).sum();
+        format!(
+            "{loading} partition(s) to load, {} to copy",
+            show_bytes(bytes as _)
+        )
+    };
+    by_operation
+        .into_iter()
+        .map(|(id, own)| (id, describe(own)))
+        .collect()
+}
+
 /// On the controller, records which topics no longer need their origins, and resumes retention.
 async fn finish(backup: &Backup, task: &Task) {
     task.reports_every(CHECK_INTERVAL);
@@ -297,8 +330,10 @@ async fn finish(backup: &Backup, task: &Task) {
         let mut update = pb::UpdateRestores::default();
         let topics = restored_topics(replicas, |restore| !restore.copied);
         let mut loading = HashSet::new();
+        let mut states = BTreeMap::new();
         if !topics.is_empty() {
             let statuses = statuses_of(backup, &topics).await;
+            states = describe_operations(&topics, &statuses);
             let unusable = statuses.iter().filter(|at| at.loading_partitions > 0);
             loading.extend(unusable.map(|status| status.topic.clone()));
             let copied = topics.iter().zip(statuses);
@@ -306,6 +341,7 @@ async fn finish(backup: &Backup, task: &Task) {
                 .filter(|(_, status)| status.loading_partitions == 0 && status.pending_bytes == 0);
             update.copied = copied.map(|(topic, _)| id_bytes(topic.id)).collect();
         }
+        *replicas.topology.space.restores.lock() = states;
         let (ages, pause_ms) = (replicas.clock.ages(), backup.settings.retention.0);
         let paused = restored_topics(replicas, |restore| {
             restore.retention_paused && !restore.is_branch

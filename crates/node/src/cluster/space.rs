@@ -3,12 +3,14 @@
 //! - `reclaim`: frees a full follower's disk.
 //! - `survey`: collects the brokers' reports on the controller.
 //! - `assess`: derives warnings and forecasts from them.
+//! - `verify`: checks a replica before another one is deleted.
 //! - `progress`: estimates how far moves and repairs are.
 
 mod assess;
 mod progress;
 pub(crate) mod reclaim;
 pub(crate) mod survey;
+mod verify;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -50,6 +52,7 @@ pub(crate) async fn run(replicas: Arc<LocalReplicas>, lifecycle: Arc<Lifecycle>,
     tokio::join!(
         measurements,
         deletions,
+        verify::run(&replicas),
         surveys(&replicas, &lifecycle, &task)
     );
 }

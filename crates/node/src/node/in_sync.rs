@@ -27,7 +27,9 @@ impl Node {
             let leader = topology.leader_of(topic, number);
             leader.map(|_| topology.in_sync(topic, number))
         };
-        let found = leaders::catching_up(&self.metadata.table(), in_sync, &live);
+        let writable =
+            |topic, number| in_sync(topic, number).map(|brokers| topology.with_room(brokers));
+        let found = leaders::catching_up(&self.metadata.table(), writable, &live);
         let of_metadata = in_sync(METADATA.0, METADATA.1);
         let is_starting = self.first_probed_at.get_or_init(Instant::now).elapsed() < LEADERS_WAIT;
         if is_starting

@@ -59,6 +59,14 @@ impl Overview {
         self.0.node.metadata.table()
     }
 
+    /// The running operations, if the caller may describe the cluster.
+    pub fn operations(&self) -> Vec<timberline_proto::v1::Operation> {
+        let is_permitted = self.may(Operation::Describe, Resource::Cluster);
+        let table = self.table();
+        let open = table.operations().open().filter(|_| is_permitted);
+        super::calls::operations::describe_all(&self.0.node, &table, open)
+    }
+
     /// The caller's name, if it has authenticated.
     pub fn user(&self) -> Option<String> {
         self.0.caller.user().map(|user| user.name.to_string())

@@ -179,6 +179,9 @@ pub struct TopicRestore {
     /// From feature level 10, for a coordinator's log: the topics that were restored with new IDs.
     #[prost(message, repeated, tag = "10")]
     pub renewed: ::prost::alloc::vec::Vec<RenewedTopic>,
+    /// From feature level 18: the operation that restores the topic.
+    #[prost(bytes = "bytes", tag = "11")]
+    pub operation_id: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewedTopic {
@@ -1208,7 +1211,7 @@ pub struct Operation {
     pub operation_id: ::prost::bytes::Bytes,
     #[prost(enumeration = "OperationKind", tag = "2")]
     pub kind: i32,
-    /// The broker or partition that the operation affects, if any.
+    /// The broker or partition that the operation affects, if any. Partition -1 is the whole topic.
     #[prost(int32, optional, tag = "3")]
     pub broker_id: ::core::option::Option<i32>,
     #[prost(bytes = "bytes", tag = "4")]
@@ -1299,6 +1302,9 @@ pub struct RestoreTopics {
     /// From feature level 13: `MetadataImage.retired_schema_id` at the restore point.
     #[prost(int32, tag = "9")]
     pub retired_schema_id: i32,
+    /// From feature level 18.
+    #[prost(message, optional, tag = "10")]
+    pub operation: ::core::option::Option<Operation>,
 }
 /// All explicit settings of a group. Without values, the entry is removed.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1346,6 +1352,10 @@ pub struct AlterTopicConfig {
     /// From feature level 15: the new replication factor, or 0 to keep it.
     #[prost(int32, tag = "5")]
     pub replication_factor: i32,
+    /// From feature level 18: the operation that changes the factor. It supersedes the topic's open one.
+    /// If it has a result, it only ends that one.
+    #[prost(message, optional, tag = "6")]
+    pub operation: ::core::option::Option<Operation>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReserveProducerIds {
@@ -1543,6 +1553,9 @@ pub enum OperationKind {
     Decommission = 2,
     Move = 3,
     Balance = 4,
+    /// These two require feature level 18.
+    ReplicationFactor = 5,
+    Restore = 6,
 }
 impl OperationKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1556,6 +1569,8 @@ impl OperationKind {
             Self::Decommission => "OPERATION_KIND_DECOMMISSION",
             Self::Move => "OPERATION_KIND_MOVE",
             Self::Balance => "OPERATION_KIND_BALANCE",
+            Self::ReplicationFactor => "OPERATION_KIND_REPLICATION_FACTOR",
+            Self::Restore => "OPERATION_KIND_RESTORE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1566,6 +1581,8 @@ impl OperationKind {
             "OPERATION_KIND_DECOMMISSION" => Some(Self::Decommission),
             "OPERATION_KIND_MOVE" => Some(Self::Move),
             "OPERATION_KIND_BALANCE" => Some(Self::Balance),
+            "OPERATION_KIND_REPLICATION_FACTOR" => Some(Self::ReplicationFactor),
+            "OPERATION_KIND_RESTORE" => Some(Self::Restore),
             _ => None,
         }
     }
@@ -3708,6 +3725,9 @@ pub struct SpaceSummary {
         ::prost::alloc::string::String,
         super::super::v1::CopyProgress,
     >,
+    /// The replicas to read in full, because another replica of their partition is to be deleted.
+    #[prost(uint64, repeated, tag = "5")]
+    pub verify: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DiskReport {
@@ -3740,6 +3760,9 @@ pub struct ReplicaSize {
     /// The replica needs a snapshot that does not fit beside it.
     #[prost(bool, tag = "5")]
     pub cannot_catch_up: bool,
+    /// The replica has been read without damage since `SpaceSummary.verify` began to list it.
+    #[prost(bool, tag = "6")]
+    pub is_verified: bool,
 }
 /// A follower with a full disk asks a leader what it may delete.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3770,7 +3793,7 @@ pub struct ObsoleteResponse {
 pub struct ObsoleteRecords {
     #[prost(int64, tag = "1")]
     pub log_start: i64,
-    /// The leader has applied the log start before its commit.
+    /// Always true. Brokers before 0.1.3 then commit a repeated trim instead of acknowledging it at once.
     #[prost(bool, tag = "2")]
     pub is_uncommitted: bool,
     #[prost(uint64, tag = "3")]

@@ -2620,6 +2620,9 @@ pub struct BalanceResponse {
     /// Whether continuous balancing is on.
     #[prost(bool, tag = "4")]
     pub continuous: bool,
+    /// Why more moves may be needed than can be planned now. Otherwise empty.
+    #[prost(string, tag = "5")]
+    pub obstacle: ::prost::alloc::string::String,
 }
 /// The expected effect of adding and removing replicas. Absent unless all live brokers report their
 /// disks.
@@ -2798,7 +2801,7 @@ pub struct Operation {
     pub kind: i32,
     #[prost(enumeration = "OperationState", tag = "3")]
     pub state: i32,
-    /// The broker or partition that the operation affects, if any.
+    /// The broker or partition that the operation affects, if any. Partition -1 is the whole topic.
     #[prost(int32, optional, tag = "4")]
     pub broker_id: ::core::option::Option<i32>,
     #[prost(message, optional, tag = "5")]
@@ -2808,8 +2811,8 @@ pub struct Operation {
     /// Absent while the operation is running.
     #[prost(int64, optional, tag = "7")]
     pub ended_at_ms: ::core::option::Option<i64>,
-    /// Progress, counted in leader transfers for a drain, replicas for a decommission, and replica
-    /// moves for other operations.
+    /// Progress, counted in leader transfers for a drain, replicas for a decommission, partitions for a
+    /// replication factor, topics for a restore, and replica moves for other operations.
     #[prost(int64, tag = "8")]
     pub done: i64,
     #[prost(int64, tag = "9")]
@@ -3062,6 +3065,8 @@ pub enum OperationKind {
     Decommission = 2,
     Move = 3,
     Balance = 4,
+    ReplicationFactor = 5,
+    Restore = 6,
 }
 impl OperationKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3075,6 +3080,8 @@ impl OperationKind {
             Self::Decommission => "OPERATION_KIND_DECOMMISSION",
             Self::Move => "OPERATION_KIND_MOVE",
             Self::Balance => "OPERATION_KIND_BALANCE",
+            Self::ReplicationFactor => "OPERATION_KIND_REPLICATION_FACTOR",
+            Self::Restore => "OPERATION_KIND_RESTORE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3085,6 +3092,8 @@ impl OperationKind {
             "OPERATION_KIND_DECOMMISSION" => Some(Self::Decommission),
             "OPERATION_KIND_MOVE" => Some(Self::Move),
             "OPERATION_KIND_BALANCE" => Some(Self::Balance),
+            "OPERATION_KIND_REPLICATION_FACTOR" => Some(Self::ReplicationFactor),
+            "OPERATION_KIND_RESTORE" => Some(Self::Restore),
             _ => None,
         }
     }

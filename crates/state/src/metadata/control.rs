@@ -17,6 +17,9 @@ use super::moves::{self, Move, MoveReason, View};
 use super::plan;
 use super::table::{OperationKind, Table};
 
+/// Maximum partitions that begin to lose replicas in one pass.
+const REMOVALS_MAX: usize = 64;
+
 /// The controller's view of the state that is not stored in the metadata log, such as in-sync
 /// replicas.
 pub struct SoftState<'a> {
@@ -45,6 +48,11 @@ pub enum Action {
         topic: Uuid,
         partition: i32,
         replica: u64,
+    },
+    /// Remove the replicas on these brokers, for a lower replication factor.
+    Shrink {
+        partition: (Uuid, i32),
+        brokers: Vec<i32>,
     },
     /// Add replicas to a partition.
     Grow(Growth),
@@ -79,6 +87,9 @@ impl Action {
                 partition,
                 replica,
             } => plan::discard(table, *topic, *partition, *replica),
+            Action::Shrink { partition, brokers } => {
+                plan::remove_replicas(table, *partition, brokers).ok()
+            }
             Action::Grow(growth) => plan::grow(table, growth),
             Action::Finish {
                 topic,
@@ -110,6 +121,12 @@ pub fn actions(table: &Table, soft: &SoftState<'_>, now_ms: i64) -> Vec<Action> 
         actions.extend(failed.map(|end| Action::FinishOperation(Box::new(end))));
         actions.push(Action::RollBack { topic, partition });
     }
+    let removals = plan::due_removals(table, soft);
+    let removals = removals.chunk_by(|one, next| one.partition == next.partition);
+    actions.extend(removals.take(REMOVALS_MAX).map(|changes| Action::Shrink {
+        partition: changes[0].partition,
+        brokers: changes.iter().filter_map(|change| change.from).collect(),
+    }));
     // Only one planner's moves begin in a pass, because each assumes that it has all the room.
     let balance = open_balance(table);
     let mut plan = moves::repairs(table, soft.view).moves;
@@ -121,6 +138,8 @@ pub fn actions(table: &Table, soft: &SoftState<'_>, now_ms: i64) -> Vec<Action> 
             && shortages.is_empty()
             && let Some((topic, partition, replica)) =
                 moves::discardable(table, soft.view, soft.in_sync)
+            // The copy to delete may be the last intact one, because damage is found only by reading.
+            && moves::other_replicas(table, (topic, partition, replica)).any(|id| usage.verified.contains(&id))
         {
             actions.push(Action::Discard {
                 topic,
@@ -151,7 +170,7 @@ pub fn actions(table: &Table, soft: &SoftState<'_>, now_ms: i64) -> Vec<Action> 
         }));
     }
     let is_balanced = idle && usage.awaited.is_disjoint(live);
-    let ends = plan::finish_completed(table, soft.leaders, is_balanced, soft.voters, now_ms);
+    let ends = plan::finish_completed(table, soft, is_balanced, now_ms);
     actions.extend(
         ends.into_iter()
             .map(|end| Action::FinishOperation(Box::new(end))),

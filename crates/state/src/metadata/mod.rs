@@ -5,6 +5,7 @@
 //! - `placement`: replica placement. `moves`: replica moves. `growth`: added replicas. `leaders`:
 //!   leader balancing and availability checks.
 //! - `space`: the use of disks. `balance`: moves that even it out. `forecast`: the effect of a plan.
+//! - `goals`: whether an operation is complete.
 //! - `control`: the controller's next actions. `leadership`: soft state (leaders, in-sync replicas,
 //!   liveness).
 
@@ -12,6 +13,7 @@ pub mod balance;
 pub mod control;
 mod epochs;
 pub mod forecast;
+pub mod goals;
 pub mod growth;
 pub mod leaders;
 pub mod leadership;

@@ -121,12 +121,16 @@ pub fn stuck(table: &Table, view: View<'_>) -> Vec<(Uuid, i32)> {
     let is_cancelled = |partition: &Partition| {
         let change = partition.reassign.as_ref();
         let operation = change.and_then(|change| table.operations().get(change.operation?));
-        let ended = operation.and_then(|operation| operation.ended.as_ref());
-        ended.is_some_and(|ended| {
-            matches!(
-                ended.result,
-                OperationResult::Cancelled | OperationResult::Failed
-            )
+        operation.is_some_and(|operation| {
+            match operation.ended.as_ref().map(|ended| ended.result) {
+                Some(OperationResult::Cancelled | OperationResult::Failed) => true,
+                // Reactivating a broker is what cancels its decommissioning.
+                Some(OperationResult::Superseded) => {
+                    let broker = operation.broker.and_then(|id| table.brokers().get(&id));
+                    broker.is_some_and(|broker| broker.state != BrokerState::Decommissioning)
+                }
+                _ => false,
+            }
         })
     };
     let stuck = table.partitions().filter(|(_, _, partition)| {
@@ -183,6 +187,20 @@ pub fn discardable(
         let regrows = replicas.len() >= 3 && replicas.len() as i32 == topic.replication_factor;
         (fits && regrows && replicas.iter().all(is_ready)).then_some((topic.id, number, stuck.id))
     })
+}
+
+/// The IDs of the replicas that would remain after a result of [`discardable`] is removed.
+pub fn other_replicas(
+    table: &Table,
+    (topic, number, replica): (Uuid, i32, u64),
+) -> impl Iterator<Item = u64> {
+    let partition = table.topic(topic).and_then(|topic| topic.partition(number));
+    let replicas = partition
+        .into_iter()
+        .flat_map(|partition| partition.replicas.iter());
+    replicas
+        .map(|other| other.id)
+        .filter(move |id| *id != replica)
 }
 
 /// The repairs that are due.

@@ -51,6 +51,8 @@ pub struct Usage {
     pub awaited: BTreeSet<i32>,
     /// The replicas that need a snapshot that does not fit beside them.
     pub stuck: BTreeSet<u64>,
+    /// The replicas that have just been read in full, without damage.
+    pub verified: BTreeSet<u64>,
     pub partitions: HashMap<(Uuid, i32), Load>,
 }
 

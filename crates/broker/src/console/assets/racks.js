@@ -58,6 +58,8 @@ function headline(data) {
       "Survives the loss of any one rack: ", h("b", null, health.survives ? "yes" : "no"),
       why.length > 0 && h("span", { class: "quiet" }, ` — ${why.join("; ")}`)),
     health.copy_progress !== null && h("p", { id: "copies" }, "Moves and repairs: ", h("b", null, health.copy_progress)),
+    health.operations.length > 0 && h("ul", { id: "operations", "aria-label": "Running operations" },
+      health.operations.map((text) => h("li", null, "Running: ", text))),
     h("p", { id: "room" }, "Room to repair the loss of any broker: ", h("b", null, health.room_to_repair)));
 }
 

@@ -24,8 +24,14 @@ use crate::replication::replicas::LocalReplicas;
 fn place(
     replicas: &LocalReplicas,
     table: &Table,
-    restore: pb::RestoreTopics,
+    mut restore: pb::RestoreTopics,
 ) -> Result<Command, ApiError> {
+    plan::track_restore(
+        table,
+        &mut restore,
+        uuid::Uuid::new_v4(),
+        replicas.clock.now_ms(),
+    );
     let live = replicas.topology.usable_brokers();
     plan::restore_topics(table, restore, &live, &replicas.metadata.bounds)
 }

@@ -5,7 +5,7 @@ use timberline_state::metadata::balance::balance;
 use timberline_state::metadata::growth::growth;
 use timberline_state::metadata::moves::{self, View};
 use timberline_state::metadata::space::describe_shortages;
-use timberline_state::metadata::table::{Broker, OperationKind, Partition, Table};
+use timberline_state::metadata::table::{BrokerState, OperationKind, Partition};
 use uuid::Uuid;
 
 use super::progress::{self, Remaining};
@@ -41,18 +41,25 @@ pub(super) fn assess(
     warnings.extend((short > 0).then(|| {
         format!("{short} partition(s) have fewer replicas than their replication factor")
     }));
-    for drain in table
-        .operations()
-        .open()
-        .filter(|at| at.kind == OperationKind::Drain)
-    {
-        let text = drain
-            .broker
-            .and_then(|broker| without_successor(replicas, &table, broker));
-        summary
-            .obstacles
-            .extend(text.map(|text| (drain.id.to_string(), text)));
-    }
+    let is_waiting = |id: i32| {
+        let is_drained = table
+            .brokers()
+            .get(&id)
+            .is_some_and(|broker| broker.state == BrokerState::Draining);
+        is_drained && live.contains(&id)
+    };
+    let mut all = table
+        .partitions()
+        .flat_map(|(.., partition)| partition.replicas.iter());
+    warnings.extend(all.find(|replica| replica.lost && is_waiting(replica.broker)).map(|replica| {
+        format!(
+            "broker {0} has a new disk, but its replicas are not rebuilt while it is drained; run `timberline broker undrain {0}`",
+            replica.broker
+        )
+    }));
+    summary
+        .obstacles
+        .extend(topology.space.restores.lock().clone());
     let mut remaining = None;
     if usage.awaited.is_empty() {
         // The shortage is reported before the repair is due.
@@ -63,7 +70,8 @@ pub(super) fn assess(
             .filter(|id| !live.contains(id))
             .collect();
         let view = View { live, gone, usage };
-        let (repairs, (_, additions)) = (moves::repairs(&table, view), growth(&table, live, usage));
+        let (repairs, (grown, additions)) =
+            (moves::repairs(&table, view), growth(&table, live, usage));
         let all = repairs
             .shortages
             .values()
@@ -73,13 +81,20 @@ pub(super) fn assess(
             describe_shortages(all)
                 .map(|text| format!("{text}; see `timberline explain NoRoomToRepair`")),
         );
+        let in_sync = |topic, number| topology.in_sync(topic, number);
+        if let Some(stuck) = moves::discardable(&table, view, in_sync) {
+            summary.verify.extend(moves::other_replicas(&table, stuck));
+        }
         let mut planned = repairs.moves;
         for operation in table.operations().open() {
             let own = repairs
                 .shortages
                 .values()
                 .filter(|(from, _)| operation.broker == Some(*from));
-            let text = describe_shortages(own.map(|(_, shortage)| shortage));
+            let text = match operation.kind {
+                OperationKind::ReplicationFactor => describe_shortages(&additions),
+                _ => describe_shortages(own.map(|(_, shortage)| shortage)),
+            };
             summary
                 .obstacles
                 .extend(text.map(|text| (operation.id.to_string(), text)));
@@ -93,6 +108,7 @@ pub(super) fn assess(
             &table,
             &topology.space.survey.load(),
             &planned,
+            &grown,
         ));
         summary.repair_room = moves::repair_room(&table, view);
     }
@@ -122,20 +138,4 @@ fn obstacle(
             "the leader has a damaged segment; see `timberline explain Damaged`".to_owned()
         }),
     })
-}
-
-/// Names a partition whose leadership a drained broker cannot pass on.
-fn without_successor(replicas: &LocalReplicas, table: &Table, broker: i32) -> Option<String> {
-    let topology = &replicas.topology;
-    let may_lead = |id: &i32| table.brokers().get(id).is_some_and(Broker::is_active);
-    let (topic, number, _) = table.partitions().find(|(topic, number, _)| {
-        topology
-            .leader_of(topic.id, *number)
-            .is_some_and(|(_, id)| id == broker)
-            && !topology.in_sync(topic.id, *number).iter().any(may_lead)
-    })?;
-    Some(format!(
-        "{}/{number} has no replica in sync on an active broker; wait for one, or use `timberline partition move` or `timberline topic set-replication-factor`",
-        topic.name
-    ))
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use timberline_proto::v1;
 use timberline_state::metadata::control::{open_balance, operation_of};
+use timberline_state::metadata::growth::Growth;
 use timberline_state::metadata::moves::Move;
 use timberline_state::metadata::table::Table;
 use uuid::Uuid;
@@ -31,8 +32,13 @@ pub(super) struct CopyState {
     lacking: u64,
 }
 
-/// What the running and the `planned` moves have left to copy.
-pub(super) fn remaining(table: &Table, survey: &Survey, planned: &[Move]) -> Remaining {
+/// What the running and the `planned` moves, and the `growth` of partitions, have left to copy.
+pub(super) fn remaining(
+    table: &Table,
+    survey: &Survey,
+    planned: &[Move],
+    growth: &[Growth],
+) -> Remaining {
     let (usage, mut remaining) = (&survey.usage, Remaining::new());
     let mut add = |operation: Option<Uuid>, destination, state| {
         for key in [operation, None] {
@@ -77,6 +83,23 @@ pub(super) fn remaining(table: &Table, survey: &Survey, planned: &[Move]) -> Rem
             (one.topic, one.partition, one.to),
             state,
         );
+    }
+    for grown in growth {
+        let operation = table
+            .operations()
+            .open()
+            .find(|open| open.changes_factor_of(grown.topic));
+        let state = CopyState {
+            stored: Some(0),
+            lacking: usage.load(grown.topic, grown.partition).bytes,
+        };
+        for broker in &grown.brokers {
+            add(
+                operation.map(|operation| operation.id),
+                (grown.topic, grown.partition, *broker),
+                state,
+            );
+        }
     }
     remaining
 }

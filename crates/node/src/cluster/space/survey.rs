@@ -25,6 +25,7 @@ pub(crate) fn respond(replicas: &LocalReplicas, summary: pb::SpaceSummary) -> pb
 }
 
 fn report(replicas: &LocalReplicas) -> pb::DiskReport {
+    let verified = replicas.topology.space.verified.lock().clone();
     let sizes = replicas
         .store
         .logs()
@@ -35,6 +36,7 @@ fn report(replicas: &LocalReplicas) -> pb::DiskReport {
             staged_bytes: log.staged_bytes(),
             appended_bytes: log.appended_bytes(),
             cannot_catch_up: log.cannot_catch_up(),
+            is_verified: verified.contains(&log.spec().replica.0),
         });
     let space = replicas.store.space();
     pb::DiskReport {
@@ -121,6 +123,8 @@ pub(crate) async fn collect(replicas: &LocalReplicas) -> Arc<Usage> {
         .filter(|size| size.cannot_catch_up)
         .map(|size| size.replica_id)
         .collect();
+    let verified = sizes.values().filter(|size| size.is_verified);
+    usage.verified = verified.map(|size| size.replica_id).collect();
     measure_partitions(replicas, &sizes, &mut survey, &mut usage);
     survey.usage = Arc::new(usage);
     topology.space.survey.store(Arc::new(survey));

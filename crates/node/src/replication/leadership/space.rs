@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use timberline_proto::internal as pb;
+use timberline_runtime::sync::Mutex;
 use timberline_state::metadata::space::Usage;
 use uuid::Uuid;
 
@@ -22,6 +23,10 @@ pub(crate) struct Space {
     pub(crate) survey: ArcSwap<Survey>,
     /// Held while the reports are collected.
     pub(crate) surveying: tokio::sync::Mutex<()>,
+    /// The local replicas that have been verified at the controller's request.
+    pub(crate) verified: Mutex<BTreeSet<u64>>,
+    /// On the controller, the state of each running restore by its operation's ID.
+    pub(crate) restores: Mutex<BTreeMap<String, String>>,
     summary: ArcSwapOption<(Instant, pb::SpaceSummary)>,
 }
 
@@ -74,6 +79,17 @@ impl Topology {
 
     pub(crate) fn is_disk_full(&self, broker: i32) -> bool {
         self.space.full.load().contains(&broker)
+    }
+
+    /// Omits the full brokers from a partition's in-sync replicas, because they cannot store its next
+    /// records. If writes fail already, stopping a broker makes nothing worse, so all are kept.
+    pub(crate) fn with_room(&self, in_sync: Vec<i32>) -> Vec<i32> {
+        let with_room =
+            Vec::from_iter(in_sync.iter().copied().filter(|id| !self.is_disk_full(*id)));
+        match with_room.len() * 2 > in_sync.len() {
+            true => with_room,
+            false => in_sync,
+        }
     }
 
     /// The other live brokers whose disks are full.

@@ -6,13 +6,14 @@ use timberline_proto::error::ApiError;
 use timberline_proto::{internal as pb, v1};
 use timberline_state::metadata::leaders::{self, CriticalDomain};
 use timberline_state::metadata::leadership::leaders;
-use timberline_state::metadata::table::{Table, id_bytes};
+use timberline_state::metadata::table::{OperationKind, Table, id_bytes};
 use timberline_state::metadata::{moves, plan};
 use uuid::Uuid;
 
 use super::describe::describe_cluster;
 use super::operations;
 use crate::base::api_errors;
+use crate::cluster::space::survey;
 use crate::node::Node;
 use crate::peer::Peers;
 use crate::replication::partition::METADATA;
@@ -121,7 +122,15 @@ pub(super) async fn decommission(
         |table: &Table| plan::begin_decommission(table, id, Uuid::new_v4(), node.clock.now_ms());
     if request.validate_only {
         node.metadata.check_only(plan)?;
+        let usage = survey::complete(&node.replicas).await?;
+        let table = node.metadata.table().clone();
+        operations::with_soft_state(node, &table, &usage, |soft| {
+            plan::check_decommission(&table, id, soft)
+        })?;
         return Ok(v1::DecommissionBrokerResponse::default());
+    }
+    if let operation @ Some(_) = operations::repeated(node, OperationKind::Decommission, Some(id)) {
+        return Ok(v1::DecommissionBrokerResponse { operation });
     }
     let operation = node.metadata.change(&request.request_id, plan).await?;
     Ok(v1::DecommissionBrokerResponse {
@@ -164,7 +173,8 @@ pub(super) async fn can_stop(
         let known = node.topology.in_sync(topic, number).into_iter();
         known.filter(|id| live.contains(id)).collect()
     };
-    let at_risk = leaders::can_stop(&table, in_sync, request.broker_id);
+    let writable = |topic, number| node.topology.with_room(in_sync(topic, number));
+    let at_risk = leaders::can_stop(&table, writable, request.broker_id);
     let in_sync = in_sync(METADATA.0, METADATA.1);
     // In a single-broker cluster, no other broker depends on the metadata quorum.
     let voters = match table.brokers().len() {

@@ -21,7 +21,7 @@ mod events;
 pub(super) mod fetch_once;
 pub(super) mod groups;
 mod offsets;
-mod operations;
+pub(super) mod operations;
 mod partitions;
 mod placement;
 mod procedures;

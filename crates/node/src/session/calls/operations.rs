@@ -1,17 +1,23 @@
 //! Long-running operations and their progress.
 
+use std::collections::BTreeSet;
+
 use timberline_proto::error::ApiError;
 use timberline_proto::health::CopyProgress;
+use timberline_proto::internal::SpaceSummary;
 use timberline_proto::v1;
+use timberline_state::metadata::control::SoftState;
+use timberline_state::metadata::goals::{self, Goal};
 use timberline_state::metadata::leadership::leaders;
+use timberline_state::metadata::moves::View;
 use timberline_state::metadata::plan;
+use timberline_state::metadata::space::Usage;
 use timberline_state::metadata::table::{
     Operation, OperationKind, OperationResult, Table, id_bytes,
 };
 use uuid::Uuid;
 
 use crate::node::Node;
-use crate::replication::leadership::Topology;
 use crate::session::Session;
 
 pub(super) async fn get(
@@ -24,7 +30,7 @@ pub(super) async fn get(
     let table = node.metadata.table();
     let operation = plan::known_operation(&table, id)?;
     Ok(v1::GetOperationResponse {
-        operation: Some(describe_operation(&node.topology, &table, operation)),
+        operation: describe_all(node, &table, [operation]).pop(),
     })
 }
 
@@ -38,9 +44,7 @@ pub(super) async fn list(
     let all = table.operations().iter();
     let selected = all.filter(|operation| request.include_ended || operation.ended.is_none());
     Ok(v1::ListOperationsResponse {
-        operations: selected
-            .map(|operation| describe_operation(&node.topology, &table, operation))
-            .collect(),
+        operations: describe_all(node, &table, selected),
     })
 }
 
@@ -66,28 +70,106 @@ fn parse(id: &str) -> Result<Uuid, ApiError> {
 pub(super) fn describe_by_id(node: &Node, id: Uuid) -> Option<v1::Operation> {
     let table = node.metadata.table();
     let operation = table.operations().get(id)?;
-    Some(describe_operation(&node.topology, &table, operation))
+    describe_all(node, &table, [operation]).pop()
 }
 
-fn describe_operation(topology: &Topology, table: &Table, operation: &Operation) -> v1::Operation {
-    let mut summary = topology.space.summary();
-    // A finished operation has no remaining work, regardless of current leadership.
-    let left = if operation.ended.is_some() {
-        0
-    } else {
-        let leaders = leaders(table, topology);
-        let planned = summary.balance_remaining.unwrap_or(operation.total);
-        plan::remaining(table, operation, &leaders, planned as usize) as u64
-    };
-    let ended = operation.ended.as_ref();
-    let total = operation.total;
-    let done = match ended.map(|ended| ended.result) {
-        None | Some(OperationResult::Done) => total.saturating_sub(left),
+/// The open operation that a repeated request continues. A new one would not own its running moves.
+pub(super) fn repeated(
+    node: &Node,
+    kind: OperationKind,
+    broker: Option<i32>,
+) -> Option<v1::Operation> {
+    let table = node.metadata.table();
+    let mut open = table.operations().open();
+    describe_all(
+        node,
+        &table,
+        open.find(|open| open.kind == kind && open.broker == broker),
+    )
+    .pop()
+}
+
+/// Calls `work` with this broker's view of the state that goals depend on.
+pub(super) fn with_soft_state<T>(
+    node: &Node,
+    table: &Table,
+    usage: &Usage,
+    work: impl FnOnce(&SoftState<'_>) -> T,
+) -> T {
+    work(&SoftState {
+        view: View {
+            live: &node.topology.usable_brokers(),
+            // Only the controller gives up on a broker.
+            gone: &BTreeSet::new(),
+            usage,
+        },
+        leaders: &leaders(table, &*node.topology),
+        in_sync: &|topic, number| node.topology.in_sync(topic, number),
+        voters: &node.metadata.voters().concat().into_iter().collect(),
+        may_balance: false,
+    })
+}
+
+pub(in crate::session) fn describe_all<'a>(
+    node: &Node,
+    table: &Table,
+    operations: impl IntoIterator<Item = &'a Operation>,
+) -> Vec<v1::Operation> {
+    let mut operations = operations.into_iter().peekable();
+    if operations.peek().is_none() {
+        return Vec::new();
+    }
+    let summary = node.topology.space.summary();
+    with_soft_state(node, table, &Usage::default(), |soft| {
+        operations
+            .map(|operation| describe(table, soft, &summary, operation))
+            .collect()
+    })
+}
+
+fn describe(
+    table: &Table,
+    soft: &SoftState<'_>,
+    summary: &SpaceSummary,
+    operation: &Operation,
+) -> v1::Operation {
+    let (id, total, ended) = (
+        operation.id.to_string(),
+        operation.total,
+        operation.ended.as_ref(),
+    );
+    let planned = summary.balance_remaining.unwrap_or(total) as usize;
+    let (done, mut message) = match ended {
+        Some(ended) if ended.result == OperationResult::Done => (total, ended.message.clone()),
         // The progress of an unsuccessful operation is not retained.
-        Some(_) => 0,
+        Some(ended) => (0, ended.message.clone()),
+        None => match goals::check(table, operation, soft, planned) {
+            Goal::Met => (total, String::new()),
+            Goal::Failed(message) => (0, message),
+            Goal::Pending {
+                remaining,
+                obstacle,
+            } => {
+                let progress = || Some(CopyProgress::from(*summary.progress.get(&id)?).to_string());
+                let message = obstacle
+                    .or_else(|| summary.obstacles.get(&id).cloned())
+                    .or_else(progress);
+                (
+                    total.saturating_sub(remaining as u64),
+                    message.unwrap_or_default(),
+                )
+            }
+        },
     };
+    let topic = operation
+        .partition
+        .and_then(|(topic, _)| table.topic(topic));
+    if let Some(topic) = topic.filter(|_| operation.is_of_topics()) {
+        let separator = if message.is_empty() { "" } else { ": " };
+        message = format!("topic {}{separator}{message}", topic.name);
+    }
     v1::Operation {
-        operation_id: operation.id.to_string(),
+        operation_id: id,
         kind: kind(operation.kind).into(),
         state: state(ended.map(|ended| ended.result)).into(),
         broker_id: operation.broker,
@@ -101,16 +183,7 @@ fn describe_operation(topology: &Topology, table: &Table, operation: &Operation)
         ended_at_ms: ended.map(|ended| ended.at_ms),
         done: i64::try_from(done).unwrap_or(i64::MAX),
         total: i64::try_from(total).unwrap_or(i64::MAX),
-        message: ended
-            .map(|ended| ended.message.clone())
-            .or_else(|| summary.obstacles.remove(&operation.id.to_string()))
-            .or_else(|| {
-                Some(
-                    CopyProgress::from(summary.progress.remove(&operation.id.to_string())?)
-                        .to_string(),
-                )
-            })
-            .unwrap_or_default(),
+        message,
     }
 }
 
@@ -121,6 +194,8 @@ pub(super) fn kind(kind: OperationKind) -> v1::OperationKind {
         OperationKind::Decommission => v1::OperationKind::Decommission,
         OperationKind::Move => v1::OperationKind::Move,
         OperationKind::Balance => v1::OperationKind::Balance,
+        OperationKind::ReplicationFactor => v1::OperationKind::ReplicationFactor,
+        OperationKind::Restore => v1::OperationKind::Restore,
     }
 }
 

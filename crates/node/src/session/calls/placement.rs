@@ -4,8 +4,8 @@ use timberline_proto::error::ApiError;
 use timberline_proto::internal::metadata_command::Command;
 use timberline_proto::v1;
 use timberline_state::metadata::forecast::{Change, estimate};
-use timberline_state::metadata::table::{Table, id_bytes};
-use timberline_state::metadata::{balance, leaders, plan};
+use timberline_state::metadata::table::{OperationKind, Table, id_bytes};
+use timberline_state::metadata::{balance, goals, leaders, plan};
 use uuid::Uuid;
 
 use super::brokers::name_of;
@@ -47,8 +47,13 @@ pub(super) async fn balance(
         moves,
         estimate: estimate(&table, &live, &usage, &changes, transfer_rate(session)),
         continuous: table.balances_continuously(),
+        obstacle: goals::balance_obstacle(&table, &live).unwrap_or_default(),
     };
-    if !request.validate_only && total > 0 {
+    if request.validate_only {
+        return Ok(response);
+    }
+    response.operation = operations::repeated(node, OperationKind::Balance, None);
+    if response.operation.is_none() && (total > 0 || !response.obstacle.is_empty()) {
         let plan = |_: &Table| {
             Ok(plan::begin_balance(
                 total,
@@ -78,7 +83,8 @@ pub(super) async fn set_continuous_balancing(
     Ok(v1::SetContinuousBalancingResponse {})
 }
 
-/// A retry begins the removals that an interrupted call has left.
+/// Below [`plan::TOPIC_OPERATIONS_LEVEL`], this call removes replicas itself, and a retry begins the
+/// removals that an interrupted call has left.
 pub(super) async fn set_replication_factor(
     session: &Session,
     request: v1::SetReplicationFactorRequest,
@@ -102,7 +108,7 @@ pub(super) async fn set_replication_factor(
             usage: &usage,
             in_sync: &in_sync,
         };
-        plan::set_replication_factor(table, &new)
+        plan::set_replication_factor(table, &new, Uuid::new_v4(), node.clock.now_ms())
     };
     let (_, mut changes) = plan(&node.metadata.table())?;
     let estimate = estimate(
@@ -113,10 +119,11 @@ pub(super) async fn set_replication_factor(
         transfer_rate(session),
     );
     if !request.validate_only {
+        let has_operation = node.metadata.table().feature_level() >= plan::TOPIC_OPERATIONS_LEVEL;
         node.metadata
             .change(&request.request_id, |table| Ok(plan(table)?.0))
             .await?;
-        changes.retain(|change| change.from.is_some());
+        changes.retain(|change| change.from.is_some() && !has_operation);
         let partitions = Vec::from_iter(changes.chunk_by(|a, b| a.partition == b.partition));
         for chunk in partitions.chunks(CONCURRENT_REMOVALS) {
             let removals = Vec::from_iter(chunk.iter().map(|changes| remove(session, changes)));

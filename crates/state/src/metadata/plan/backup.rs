@@ -4,9 +4,14 @@ use std::collections::BTreeSet;
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
+use uuid::Uuid;
 
-use super::{Bounds, NewTopic, VERIFIED_BACKUP_LEVEL, create_topic, eligible_brokers};
-use crate::metadata::table::{INDEX_UNKNOWN, Table, id_bytes, topic_id};
+use super::{
+    Bounds, NewTopic, TOPIC_OPERATIONS_LEVEL, VERIFIED_BACKUP_LEVEL, create_topic, eligible_brokers,
+};
+use crate::metadata::table::{
+    INDEX_UNKNOWN, Operation, OperationKind, Table, WHOLE_TOPIC, id_bytes, operation_to, topic_id,
+};
 use crate::topic::delivery::{PAUSED, RESTORED, target_of};
 use crate::topic::name::{is_internal, is_restored_internal};
 use crate::topic::schemas::{DISABLED, ROLE};
@@ -66,6 +71,29 @@ pub fn check_empty(table: &Table) -> Result<(), ApiError> {
         ),
     };
     Err(ApiError::new(Reason::RestoreRejected, message))
+}
+
+/// Records a restore as an operation, if the feature level permits it. A branch never copies its records.
+pub fn track_restore(table: &Table, restore: &mut pb::RestoreTopics, id: Uuid, now_ms: i64) {
+    let mut topics = restore
+        .topics
+        .iter_mut()
+        .filter_map(|topic| topic.restore.as_mut())
+        .peekable();
+    if table.feature_level() < TOPIC_OPERATIONS_LEVEL
+        || topics.peek().is_none_or(|topic| topic.stays_remote)
+    {
+        return;
+    }
+    let mut operation = Operation::new(id, OperationKind::Restore, 0, now_ms);
+    for topic in topics {
+        topic.operation_id = id_bytes(id);
+        operation.total += 1;
+    }
+    if let ([topic], None) = (&restore.topics[..], &restore.cluster) {
+        operation.partition = topic_id(&topic.topic_id).map(|topic| (topic, WHOLE_TOPIC));
+    }
+    restore.operation = Some(operation_to(&operation));
 }
 
 /// Assigns replicas to restored topics, each of which has as many as the brokers allow. Settings

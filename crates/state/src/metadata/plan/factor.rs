@@ -7,12 +7,19 @@ use timberline_proto::internal::{self as pb, metadata_command::Command};
 use uuid::Uuid;
 
 use super::partitions::{command, in_flight, known_partition};
-use super::{PLACEMENT_LEVEL, REPLICAS_MAX, too_few_brokers, unknown_topic};
+use super::{
+    PLACEMENT_LEVEL, REPLICAS_MAX, TOPIC_OPERATIONS_LEVEL, too_few_brokers, unknown_topic,
+};
+use crate::metadata::control::SoftState;
 use crate::metadata::forecast::Change;
+use crate::metadata::goals::differing_partitions;
 use crate::metadata::growth::growth_to;
 use crate::metadata::placement::{Placement, majority};
 use crate::metadata::space::{Usage, describe_shortages};
-use crate::metadata::table::{Replica, Table, Topic, id_bytes};
+use crate::metadata::table::{
+    Operation, OperationKind, OperationResult, Replica, Table, Topic, WHOLE_TOPIC, id_bytes,
+    operation_to,
+};
 use crate::topic::{config, name};
 
 /// # Errors
@@ -37,7 +44,7 @@ pub struct NewFactor<'a> {
 }
 
 /// Returns the command that stores the factor, and the replicas to add and to remove. The controller
-/// adds replicas by itself, whereas each removal needs [`remove_replicas`].
+/// adds replicas by itself. It removes them only for an `operation`, which needs [`TOPIC_OPERATIONS_LEVEL`].
 ///
 /// # Errors
 /// `NOT_SUPPORTED`, `INVALID_ARGUMENT`, `INVALID_CONFIG`, `INVALID_REPLICATION_FACTOR`,
@@ -45,6 +52,8 @@ pub struct NewFactor<'a> {
 pub fn set_replication_factor(
     table: &Table,
     request: &NewFactor<'_>,
+    operation: Uuid,
+    now_ms: i64,
 ) -> Result<(Command, Vec<Change>), ApiError> {
     check_placement_level(table, "changing a replication factor")?;
     let topic = request.topic;
@@ -67,7 +76,9 @@ pub fn set_replication_factor(
     if let Some(message) = describe_shortages(&shortages) {
         return Err(ApiError::new(Reason::NotEnoughBrokers, message));
     }
-    let mut changes = removals(table, request, factor)?;
+    let mut changes = removals(table, request, factor)
+        .into_iter()
+        .collect::<Result<Vec<_>, _>>()?;
     for grown in growth {
         let partition = (topic.id, grown.partition);
         changes.extend(grown.brokers.iter().map(|to| Change {
@@ -76,22 +87,77 @@ pub fn set_replication_factor(
             to: Some(*to),
         }));
     }
+    // The running copies belong to the open operation.
+    let is_repeated = topic.replication_factor == request.factor
+        && table
+            .operations()
+            .open()
+            .any(|open| open.changes_factor_of(topic.id));
+    let total = differing_partitions(topic, request.factor).count();
+    let operation = Operation {
+        partition: Some((topic.id, WHOLE_TOPIC)),
+        ..Operation::new(operation, OperationKind::ReplicationFactor, total, now_ms)
+    };
     let alter = pb::AlterTopicConfig {
         topic_id: id_bytes(topic.id),
         replication_factor: request.factor,
+        operation: (table.feature_level() >= TOPIC_OPERATIONS_LEVEL && !is_repeated)
+            .then(|| operation_to(&operation)),
         ..Default::default()
     };
     Ok((Command::AlterTopicConfig(alter), changes))
 }
 
+/// The command that cancels a change of the factor, and restores that of the unchanged partitions.
+pub(super) fn cancel(table: &Table, operation: &Operation, now_ms: i64) -> Option<Command> {
+    let topic = table.topic(operation.partition?.0)?;
+    let mut counts = topic
+        .numbered()
+        .map(|(_, partition)| partition.replicas.len() as i32);
+    Some(Command::AlterTopicConfig(pb::AlterTopicConfig {
+        topic_id: id_bytes(topic.id),
+        replication_factor: counts.find(|count| *count != topic.replication_factor)?,
+        operation: Some(pb::Operation {
+            result: OperationResult::Cancelled.into(),
+            ended_at_ms: now_ms,
+            ..operation_to(operation)
+        }),
+        ..Default::default()
+    }))
+}
+
+/// The removals that open operations need, and that can begin now.
+pub fn due_removals(table: &Table, soft: &SoftState<'_>) -> Vec<Change> {
+    let open = table.operations().open();
+    let lowering = open.filter(|operation| operation.kind == OperationKind::ReplicationFactor);
+    let topics = lowering.filter_map(|operation| table.topic(operation.partition?.0));
+    let changes = topics.flat_map(|topic| {
+        let request = NewFactor {
+            topic,
+            factor: topic.replication_factor,
+            live: soft.view.live,
+            usage: soft.view.usage,
+            in_sync: &|number| (soft.in_sync)(topic.id, number),
+        };
+        removals(table, &request, topic.replication_factor as usize)
+    });
+    changes.flatten().collect()
+}
+
 /// Gives up replicas that are not in sync, then those in a partition's most crowded rack, then those
-/// on the fullest disks.
+/// on the fullest disks. A partition that cannot change now has an error instead.
 fn removals(
     table: &Table,
     request: &NewFactor<'_>,
     factor: usize,
-) -> Result<Vec<Change>, ApiError> {
+) -> Vec<Result<Change, ApiError>> {
     let (topic, usage) = (request.topic, request.usage);
+    if topic
+        .numbered()
+        .all(|(_, partition)| partition.target().len() <= factor)
+    {
+        return Vec::new();
+    }
     let placement = Placement::of(table, |_, _| true);
     let disks = usage
         .disks
@@ -110,7 +176,8 @@ fn removals(
         .filter(|(_, at)| at.target().len() > factor)
     {
         if partition.reassign.is_some() {
-            return Err(in_flight(topic, number));
+            changes.push(Err(in_flight(topic, number)));
+            continue;
         }
         let in_sync = (request.in_sync)(number);
         let is_usable = |one: &Replica| {
@@ -122,7 +189,8 @@ fn removals(
                 "partition {number} of `{}` has no majority in sync",
                 topic.name
             );
-            return Err(ApiError::new(Reason::NotEnoughBrokers, message));
+            changes.push(Err(ApiError::new(Reason::NotEnoughBrokers, message)));
+            continue;
         }
         for _ in factor..kept.len() {
             let spread = placement.spread(&Vec::from_iter(kept.iter().map(|one| one.broker)));
@@ -149,14 +217,14 @@ fn removals(
             disks
                 .entry(from)
                 .and_modify(|(free, _)| *free += usage.load(topic.id, number).bytes);
-            changes.push(Change {
+            changes.push(Ok(Change {
                 partition: (topic.id, number),
                 from: Some(from),
                 to: None,
-            });
+            }));
         }
     }
-    Ok(changes)
+    changes
 }
 
 /// The command that removes a partition's replicas from `brokers`.

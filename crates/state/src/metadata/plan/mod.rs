@@ -29,14 +29,16 @@ use crate::topic::schemas::SchemaSettings;
 use crate::topic::{config, delivery, name, tiering};
 
 pub use access::{alter_acls, alter_quota, alter_user};
-pub use backup::{check_empty, no_point, pin_point, restore_topics};
+pub use backup::{check_empty, no_point, pin_point, restore_topics, track_restore};
 pub use brokers::{
     Registration, begin_decommission, begin_drain, directory_abandoned, known_broker,
     raise_feature_level, register_broker, remove_broker, undrain,
 };
 pub use delays::{delay_topic_of, delay_topics_of, delivery_target};
-pub use factor::{NewFactor, check_placement_level, remove_replicas, set_replication_factor};
-pub use operations::{cancel, fail_move, finish_completed, known_operation, remaining};
+pub use factor::{
+    NewFactor, check_placement_level, due_removals, remove_replicas, set_replication_factor,
+};
+pub use operations::{cancel, check_decommission, fail_move, finish_completed, known_operation};
 pub use partitions::{
     MovePartition, begin_balance, check_room, discard, finish_reassign, grow, move_partition,
     new_leader, prefer, remove_tombstones, replace, roll_back,

@@ -1,13 +1,17 @@
 //! Progress, completion and cancellation of operations.
 
-use std::collections::{BTreeSet, HashMap};
-
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 use uuid::Uuid;
 
-use crate::metadata::leaders;
-use crate::metadata::table::{Operation, OperationKind, OperationResult, Table, id_bytes};
+use super::begin_decommission;
+use crate::metadata::control::SoftState;
+use crate::metadata::goals::{self, Goal};
+use crate::metadata::moves;
+use crate::metadata::space::describe_shortages;
+use crate::metadata::table::{
+    INDEX_UNKNOWN, Operation, OperationKind, OperationResult, Table, id_bytes,
+};
 
 /// The operation with this ID.
 ///
@@ -23,56 +27,50 @@ pub fn known_operation(table: &Table, id: Uuid) -> Result<&Operation, ApiError> 
     })
 }
 
-/// The remaining units of work of an open operation. Balancing has `planned_moves` yet to begin.
-pub fn remaining(
-    table: &Table,
-    operation: &Operation,
-    led: &HashMap<(Uuid, i32), i32>,
-    planned_moves: usize,
-) -> usize {
-    if operation.ended.is_some() {
-        return 0;
-    }
-    let broker = operation.broker.unwrap_or_default();
-    match operation.kind {
-        OperationKind::Drain => led.values().filter(|leader| **leader == broker).count(),
-        OperationKind::Decommission => table.replicas_on(broker),
-        OperationKind::Balance => {
-            table.changes_of(operation.id) + planned_moves + leaders::balance_preferred(table).len()
-        }
-        OperationKind::Move | OperationKind::Unspecified => table.changes_of(operation.id),
-    }
-}
-
-/// The commands that end completed operations. A decommission also waits until the broker has left
-/// the metadata `voters`; `remove_broker` removes it separately.
+/// The commands that end the operations whose goals are met or can no longer be reached.
 pub fn finish_completed(
     table: &Table,
-    led: &HashMap<(Uuid, i32), i32>,
+    soft: &SoftState<'_>,
     is_balanced: bool,
-    voters: &BTreeSet<i32>,
     now_ms: i64,
 ) -> Vec<Command> {
-    let open = table.operations().open();
-    let votes = |operation: &Operation| {
-        operation.kind == OperationKind::Decommission
-            && operation.broker.is_some_and(|id| voters.contains(&id))
-    };
-    let done = open.filter(|operation| {
-        remaining(table, operation, led, usize::from(!is_balanced)) == 0 && !votes(operation)
-    });
-    let ends = done.map(|operation| {
-        // A move normally ends with its reassignment, unless the topic was deleted.
-        let topic_deleted =
-            operation.kind == OperationKind::Move && topic_is_deleted(table, operation);
-        let (result, message) = if topic_deleted {
-            (OperationResult::Failed, "the topic was deleted")
-        } else {
-            (OperationResult::Done, "")
-        };
-        finish(operation.id, result, message, now_ms)
+    let ends = table.operations().open().filter_map(|operation| {
+        let (result, message) =
+            match goals::check(table, operation, soft, usize::from(!is_balanced)) {
+                Goal::Met => (OperationResult::Done, String::new()),
+                Goal::Failed(message) => (OperationResult::Failed, message),
+                Goal::Pending { .. } => return None,
+            };
+        Some(finish(operation.id, result, &message, now_ms))
     });
     ends.collect()
+}
+
+/// Checks that decommissioning a broker could finish without waiting.
+///
+/// # Errors
+/// As [`begin_decommission`]; `NOT_ENOUGH_BROKERS` with the obstacle.
+pub fn check_decommission(table: &Table, id: i32, soft: &SoftState<'_>) -> Result<(), ApiError> {
+    let (operation, mut planned) = (Uuid::max(), table.clone());
+    let command = pb::MetadataCommand {
+        command: Some(begin_decommission(table, id, operation, 0)?),
+        request_id: String::new(),
+    };
+    let applied = planned.apply(INDEX_UNKNOWN, &command);
+    applied.map_err(|reason| ApiError::invalid("broker_id", reason.to_string()))?;
+    let shortages = moves::repairs(&planned, soft.view).shortages;
+    let own = shortages.values().filter(|(from, _)| *from == id);
+    let obstacle = match goals::check(&planned, known_operation(&planned, operation)?, soft, 0) {
+        Goal::Pending {
+            remaining: 1..,
+            obstacle,
+        } => obstacle.or(describe_shortages(own.map(|(_, shortage)| shortage))),
+        _ => None,
+    };
+    obstacle.map_or(Ok(()), |obstacle| {
+        let message = format!("decommissioning broker {id} would wait: {obstacle}");
+        Err(ApiError::new(Reason::NotEnoughBrokers, message).with("broker_id", id))
+    })
 }
 
 /// The command that fails an operator's move of this partition, if there is one.
@@ -94,11 +92,6 @@ pub fn fail_move(
     ))
 }
 
-fn topic_is_deleted(table: &Table, operation: &Operation) -> bool {
-    let topic = operation.partition.map(|(topic, _)| topic);
-    topic.is_some_and(|topic| table.topic(topic).is_none())
-}
-
 fn finish(id: Uuid, result: OperationResult, message: &str, now_ms: i64) -> Command {
     Command::FinishOperation(pb::FinishOperation {
         operation_id: id_bytes(id),
@@ -109,10 +102,11 @@ fn finish(id: Uuid, result: OperationResult, message: &str, now_ms: i64) -> Comm
 }
 
 /// The command that cancels an operation. A drained or decommissioning broker becomes active, and a
-/// move rolls back. Balancing stops, and its moves roll back in the next reconciliation pass.
+/// move rolls back. Balancing stops, and its moves roll back in the next reconciliation pass. A topic gets
+/// its earlier replication factor back.
 ///
 /// # Errors
-/// `UNKNOWN_OPERATION`, also if the operation has ended.
+/// `UNKNOWN_OPERATION`, also if the operation has ended; `INVALID_ARGUMENT` for a restore.
 pub fn cancel(table: &Table, id: Uuid, now_ms: i64) -> Result<Command, ApiError> {
     let operation = known_operation(table, id)?;
     if operation.ended.is_some() {
@@ -120,6 +114,13 @@ pub fn cancel(table: &Table, id: Uuid, now_ms: i64) -> Result<Command, ApiError>
         return Err(ApiError::new(Reason::UnknownOperation, reason).with("operation_id", id));
     }
     let turned = match (operation.broker, operation.partition) {
+        _ if operation.kind == OperationKind::Restore => {
+            let message = "a restore cannot be cancelled; delete the restored topics instead";
+            return Err(ApiError::invalid("operation_id", message));
+        }
+        _ if operation.kind == OperationKind::ReplicationFactor => {
+            super::factor::cancel(table, operation, now_ms)
+        }
         (Some(broker), _) => Some(super::undrain(table, broker, now_ms)?),
         (_, Some((topic, partition))) => super::roll_back(table, topic, partition, now_ms),
         _ => None,

@@ -244,7 +244,12 @@ pub fn grow(table: &Table, growth: &Growth) -> Option<Command> {
     let target: Vec<Replica> = partition.replicas.iter().copied().chain(new).collect();
     let distinct: HashSet<i32> = target.iter().map(|replica| replica.broker).collect();
     let fits = distinct.len() == target.len();
-    fits.then(|| command(topic.id, growth.partition, &target, None, None))
+    let operation = table
+        .operations()
+        .open()
+        .find(|open| open.changes_factor_of(topic.id));
+    let operation = operation.map(|operation| operation.id);
+    fits.then(|| command(topic.id, growth.partition, &target, operation, None))
 }
 
 /// The command that removes a replica without a replacement, or `None` if the plan is obsolete.
@@ -312,15 +317,7 @@ pub fn remove_tombstones(table: &Table, replicas: &[u64]) -> Option<Command> {
 
 /// The command that starts a balancing operation of `total` moves and reorderings.
 pub fn begin_balance(total: usize, operation: Uuid, now_ms: i64) -> Command {
-    let started = Operation {
-        id: operation,
-        kind: OperationKind::Balance,
-        broker: None,
-        partition: None,
-        started_at_ms: now_ms,
-        total: total as u64,
-        ended: None,
-    };
+    let started = Operation::new(operation, OperationKind::Balance, total, now_ms);
     Command::StartOperation(pb::StartOperation {
         operation: Some(operation_to(&started)),
     })

@@ -304,6 +304,9 @@ impl Table {
             topics.push(next.create(index, create)?);
             next.hold_source(create)?;
         }
+        if let Some(operation) = &restore.operation {
+            next.operations.push(super::operation_from(operation)?);
+        }
         *self = next;
         Ok(Effect::Restored { replaced, topics })
     }
@@ -430,6 +433,30 @@ mod tests {
             assert_eq!(Table::from_snapshot(&table.snapshot()).unwrap(), table);
         }
         assert_eq!(seen, [(true, 0), (true, 5), (false, 5)]);
+    }
+
+    #[test]
+    fn the_first_format_of_topic_operations_opens() {
+        use pb::OperationResult::{Cancelled, Superseded};
+        let fixture = include_str!("../../../tests/fixtures/operations-v1/metadata.hex");
+        let (mut table, mut seen) = (Table::default(), Vec::new());
+        for (index, line) in (1..).zip(fixture.lines().skip(1)) {
+            table.apply(index, &decode(line)).unwrap();
+            let topic = table.topic_named("t").unwrap();
+            let own = table
+                .operations()
+                .iter()
+                .filter(|one| one.changes_factor_of(topic.id));
+            let results = own.map(|one| one.ended.as_ref().map(|ended| ended.result));
+            seen.push((topic.replication_factor, Vec::from_iter(results)));
+            assert_eq!(Table::from_snapshot(&table.snapshot()).unwrap(), table);
+        }
+        let expected = [
+            (5, vec![None]),
+            (3, vec![Some(Superseded), None]),
+            (1, vec![Some(Superseded), Some(Cancelled)]),
+        ];
+        assert_eq!(seen[1..], expected);
     }
 
     #[test]

@@ -44,7 +44,9 @@ pub use broker::{
 };
 pub use generation::Generation;
 pub use group_configs::GroupConfig;
-pub use operation::{Ended, Operation, OperationKind, OperationResult, Operations, operation_to};
+pub use operation::{
+    Ended, Operation, OperationKind, OperationResult, Operations, WHOLE_TOPIC, operation_to,
+};
 pub use requests::RETAINED_REQUESTS_MAX;
 pub use topic::{Partition, Reassign, Recovery, Replica, Topic, recovery_to};
 

@@ -10,6 +10,8 @@ use super::{Rejected, id_bytes, topic_id};
 pub(crate) const OPERATIONS_OPEN_MAX: usize = 100;
 /// Maximum ended operations retained; the oldest is evicted first.
 pub(crate) const OPERATIONS_ENDED_MAX: usize = 100;
+/// The partition of an operation that affects a whole topic.
+pub const WHOLE_TOPIC: i32 = -1;
 /// Longest message of an ended operation, in bytes.
 const MESSAGE_LEN_MAX: usize = 500;
 
@@ -22,12 +24,41 @@ pub struct Operation {
     pub kind: OperationKind,
     /// The affected broker, if any.
     pub broker: Option<i32>,
-    /// The affected partition, if any.
+    /// The affected partition or [`WHOLE_TOPIC`], if any.
     pub partition: Option<(Uuid, i32)>,
     pub started_at_ms: i64,
-    /// Initial units of work: leadership transfers, replicas or moves.
+    /// Initial units of work: leadership transfers, replicas, moves, partitions or topics.
     pub total: u64,
     pub ended: Option<Ended>,
+}
+
+impl Operation {
+    /// An open operation without a subject.
+    pub fn new(id: Uuid, kind: OperationKind, total: usize, now_ms: i64) -> Operation {
+        Operation {
+            id,
+            kind,
+            broker: None,
+            partition: None,
+            started_at_ms: now_ms,
+            total: total as u64,
+            ended: None,
+        }
+    }
+
+    /// The number of topics bounds these operations, so [`OPERATIONS_OPEN_MAX`] does not apply.
+    pub fn is_of_topics(&self) -> bool {
+        matches!(
+            self.kind,
+            OperationKind::ReplicationFactor | OperationKind::Restore
+        )
+    }
+
+    /// Whether this operation changes the topic's replication factor.
+    pub fn changes_factor_of(&self, topic: Uuid) -> bool {
+        self.kind == OperationKind::ReplicationFactor
+            && self.partition == Some((topic, WHOLE_TOPIC))
+    }
 }
 
 /// How an operation ended.
@@ -66,7 +97,8 @@ impl Operations {
         if self.get(operation.id).is_some() {
             return Err(Rejected::OperationExists);
         }
-        if self.open().count().saturating_sub(closing) >= OPERATIONS_OPEN_MAX {
+        let limited = self.open().filter(|open| !open.is_of_topics());
+        if limited.count().saturating_sub(closing) >= OPERATIONS_OPEN_MAX {
             return Err(Rejected::TooManyOperations);
         }
         Ok(())

@@ -124,6 +124,23 @@ impl Table {
     pub(super) fn alter(&mut self, alter: &pb::AlterTopicConfig) -> Result<Arc<Topic>, Rejected> {
         let id = topic_id(&alter.topic_id).ok_or(Rejected::Malformed("topic id"))?;
         let topic = self.topics.get_mut(&id).ok_or(Rejected::UnknownTopic)?;
+        if let Some(operation) = alter
+            .operation
+            .as_ref()
+            .map(super::operation_from)
+            .transpose()?
+        {
+            let superseded = super::Ended::without_message(
+                super::OperationResult::Superseded,
+                operation.started_at_ms,
+            );
+            let ended = operation.ended.as_ref().unwrap_or(&superseded);
+            self.operations
+                .end(|open| open.changes_factor_of(id), ended);
+            if operation.ended.is_none() {
+                self.operations.push(operation);
+            }
+        }
         let changed = Arc::make_mut(topic);
         self.retired_schema_id = self.retired_schema_id.max(alter.retired_schema_id);
         if alter.replication_factor > 0 {

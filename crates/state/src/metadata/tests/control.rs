@@ -8,12 +8,81 @@ use super::cluster::{Cluster, Liveness};
 use super::placement::{cluster, width};
 use crate::metadata::balance::balance;
 use crate::metadata::control::{Action, SoftState, actions, transfers};
+use crate::metadata::goals::{self, Goal};
 use crate::metadata::moves;
 use crate::metadata::placement::Placement;
 use crate::metadata::plan;
 use crate::metadata::table::OperationResult;
 
 const PASSES_MAX: usize = 500;
+
+/// The goal of the open operation, if balancing has no moves planned.
+fn goal(
+    c: &Cluster,
+    liveness: &Liveness,
+    leaders: &HashMap<(Uuid, i32), i32>,
+    voters: &[i32],
+) -> Goal {
+    let soft = SoftState {
+        view: liveness.view(),
+        leaders,
+        in_sync: &|topic, number| c.brokers(topic, number),
+        voters: &voters.iter().copied().collect(),
+        may_balance: true,
+    };
+    goals::check(
+        &c.table,
+        c.table.operations().open().next().unwrap(),
+        &soft,
+        0,
+    )
+}
+
+#[test]
+fn balancing_is_never_done_while_a_broker_is_offline() {
+    let mut c = cluster(&[1, 1, 1]);
+    c.topic("t", 9, 3);
+    c.apply(plan::begin_balance(9, Uuid::from_u128(1), 1))
+        .unwrap();
+    let mut all = c.all_live();
+    assert_eq!(goal(&c, &all, &HashMap::new(), &[]), Goal::Met);
+    all.live.remove(&2);
+    let pending = Goal::Pending {
+        remaining: 9,
+        obstacle: Some("broker 2 is offline".to_owned()),
+    };
+    assert_eq!(goal(&c, &all, &HashMap::new(), &[]), pending);
+    all.gone.insert(2);
+    assert!(matches!(
+        goal(&c, &all, &HashMap::new(), &[]),
+        Goal::Failed(_)
+    ));
+}
+
+#[test]
+fn a_stuck_replica_is_deleted_only_after_another_has_been_verified() {
+    let mut c = cluster(&[1, 1, 1]);
+    let topic = c.topic("t", 1, 3);
+    let id_on = |broker| c.partition(topic, 0).hosted_on(broker).next().unwrap().id;
+    for (verified, is_deleted) in [(None, false), (Some(3), false), (Some(2), true)] {
+        let mut all = super::space::reported(&c, &[100], &[(60, 0)]);
+        all.usage.stuck.insert(id_on(3));
+        all.usage.verified.extend(verified.map(id_on));
+        let soft = SoftState {
+            view: all.view(),
+            leaders: &HashMap::new(),
+            in_sync: &|_, _| vec![1, 2],
+            voters: &BTreeSet::new(),
+            may_balance: false,
+        };
+        let due = actions(&c.table, &soft, 1);
+        assert_eq!(
+            due.iter()
+                .any(|action| matches!(action, Action::Discard { .. })),
+            is_deleted
+        );
+    }
+}
 
 /// Runs reconciliation passes. Each pass's leadership transfers and reassignments complete before
 /// the next pass.
@@ -122,8 +191,13 @@ fn a_drain_ends_when_nothing_is_led() {
     let drain = plan::begin_drain(&c.table, 2, 3, Uuid::from_u128(1), 1).unwrap();
     c.apply(drain).unwrap();
     let all = c.all_live();
-    let operation = c.table.operations().open().next().unwrap();
-    assert_eq!(plan::remaining(&c.table, operation, &leaders, 0), 3);
+    assert!(matches!(
+        goal(&c, &all, &leaders, &[]),
+        Goal::Pending {
+            remaining: 3,
+            obstacle: None
+        }
+    ));
     settle(&mut c, &all, &mut leaders);
     assert_eq!(result(&c, 1), Some(OperationResult::Done));
     assert!(leaders.values().all(|leader| *leader != 2));
@@ -164,10 +238,7 @@ fn a_decommission_does_not_end_while_its_broker_votes_on_metadata() {
     let mut c = cluster(&[1, 1, 1]);
     let leave = plan::begin_decommission(&c.table, 2, Uuid::from_u128(1), 1).unwrap();
     c.apply(leave).unwrap();
-    let ends = |voters: &[i32]| {
-        let voters = voters.iter().copied().collect();
-        plan::finish_completed(&c.table, &HashMap::new(), true, &voters, 2).len()
-    };
-    assert_eq!(ends(&[1, 2, 3]), 0);
-    assert_eq!(ends(&[1, 3]), 1);
+    let goal = |voters| goal(&c, &c.all_live(), &HashMap::new(), voters);
+    assert_ne!(goal(&[1, 2, 3]), Goal::Met);
+    assert_eq!(goal(&[1, 3]), Goal::Met);
 }

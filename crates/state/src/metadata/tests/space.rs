@@ -15,7 +15,7 @@ const GIB: u64 = 1 << 30;
 
 /// The brokers' reports. The sizes of disks and partitions in GiB, and the write rates in MiB/s,
 /// repeat as often as needed.
-fn reported(c: &Cluster, disks: &[u64], loads: &[(u64, u64)]) -> Liveness {
+pub(super) fn reported(c: &Cluster, disks: &[u64], loads: &[(u64, u64)]) -> Liveness {
     let mut all = c.all_live();
     for (id, size) in all.live.iter().zip(disks.iter().cycle()) {
         let disk = Disk {

@@ -153,6 +153,91 @@ async fn continuous_balancing_waits_for_a_drained_broker() {
 }
 
 #[apply(scenario!)]
+async fn an_offline_broker_is_named_by_dry_runs_and_operations() {
+    let mut cluster = Cluster::start_for_failover(3).await;
+    cluster.topic("t", 1, 3).await;
+    cluster.topic("single", 1, 1).await;
+    cluster.join(4).await;
+    let admin = admin(&cluster).await;
+    admin.decommission_broker(1, true).await.unwrap();
+    simulation::change(cluster.at(4).host(), |host| host.sync_delay_ms = 3000);
+    admin
+        .set_replication_factor("single", 4, false)
+        .await
+        .unwrap();
+    admin
+        .set_replication_factor("single", 4, false)
+        .await
+        .unwrap();
+    assert_eq!(admin.list_operations(true).await.unwrap().len(), 1);
+    cluster.at_mut(4).crash(false).await;
+    let change = until("the obstacle", async || {
+        let operation = admin.list_operations(false).await.ok()?.pop()?;
+        (operation.message == "topic single: broker 4 is offline").then_some(operation)
+    })
+    .await;
+    let cancelled = admin.cancel_operation(&change.operation_id).await.unwrap();
+    assert_eq!(cancelled.state.as_str(), "cancelled");
+    until("the earlier factor", async || {
+        let topic = admin.describe_topic("single").await.ok()?.topic;
+        let partition = &topic.partitions[0];
+        (topic.replication_factor == 1
+            && partition.replicas.len() == 1
+            && partition.adding.is_empty())
+        .then_some(())
+    })
+    .await;
+    let error = admin.decommission_broker(1, true).await.unwrap_err();
+    assert!(
+        error.to_string().contains("no other active broker online"),
+        "{error}"
+    );
+    let plan = admin.balance_with_plan(true).await.unwrap();
+    assert_eq!(plan.obstacle.as_deref(), Some("broker 4 is offline"));
+    let balance = async || {
+        admin
+            .balance_with_plan(false)
+            .await
+            .unwrap()
+            .operation
+            .unwrap()
+            .operation_id
+    };
+    assert_eq!(balance().await, balance().await);
+    let decommission = async || {
+        admin
+            .decommission_broker(1, false)
+            .await
+            .unwrap()
+            .unwrap()
+            .operation_id
+    };
+    assert_eq!(decommission().await, decommission().await);
+}
+
+#[apply(scenario!)]
+async fn lowering_the_replication_factor_outlasts_the_controller() {
+    let mut cluster = Cluster::start_for_failover(5).await;
+    cluster.topic("t", 80, 5).await;
+    cluster.in_sync("t", 5).await;
+    let admin = admin(&cluster).await;
+    admin.set_replication_factor("t", 3, false).await.unwrap();
+    let controller = cluster.controller().await;
+    cluster.at_mut(controller).crash(true).await;
+    until("the end of the operation", async || {
+        let listed = admin.list_operations(true).await.ok()?;
+        (listed.first()?.state.as_str() == "done").then_some(())
+    })
+    .await;
+    let partitions = admin.describe_topic("t").await.unwrap().topic.partitions;
+    assert!(
+        partitions
+            .iter()
+            .all(|partition| partition.replicas.len() == 3)
+    );
+}
+
+#[apply(scenario!)]
 async fn the_replication_factor_changes_under_load() {
     let cluster = Cluster::start(3).await;
     cluster.topic("t", 3, 1).await;

@@ -101,6 +101,14 @@ impl Context {
         self.features.contains(&feature)
     }
 
+    /// Whether a fault of this run can cause elections.
+    pub(super) fn has_failovers(&self) -> bool {
+        use Feature::{Crashes, FullDisks, Partitions, SlowDisks};
+        [Crashes, Partitions, SlowDisks, FullDisks]
+            .into_iter()
+            .any(|fault| self.has(fault))
+    }
+
     pub(super) fn brokers(&self) -> RangeInclusive<i32> {
         1..=self.addresses.len() as i32
     }

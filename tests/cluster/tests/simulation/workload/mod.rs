@@ -10,6 +10,7 @@ mod events;
 mod faults;
 mod groups;
 mod history;
+mod operations;
 mod operator;
 mod queues;
 mod restores;

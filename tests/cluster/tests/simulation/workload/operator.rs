@@ -12,6 +12,9 @@ use super::context::{Context, ensure, retry};
 pub(super) async fn move_partitions(context: &Context) {
     let (admin, mut brokers) = (&context.admin, Vec::from_iter(context.brokers()));
     while context.continues_after(0..=2000).await {
+        if rand::random_ratio(1, 5) {
+            super::operations::run(context).await;
+        }
         let topics = admin.list_topics(true).await.unwrap_or_default();
         let Some(topic) = topics.choose(&mut rand::rng()) else {
             continue;

@@ -4,7 +4,10 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use rand::seq::IndexedRandom;
-use timberline_client::{Client, ClusterRestore, Position, Reason, RestorePoint, TopicRestore};
+use timberline_client::{
+    Client, ClusterRestore, OperationKind, OperationState, Position, Reason, RestorePoint,
+    TopicRestore,
+};
 use timberline_test_cluster::simulation::elapsed;
 
 use super::context::{Attempt, Context, Feature, ensure, pause, retry};
@@ -44,10 +47,22 @@ pub(super) async fn run(context: &Context) {
     assert!(report.damage.is_empty(), "INV-15: {report:?}");
     tokio::join!(
         restore_cluster(context, chosen),
-        retry("the restored topic is copied", async || {
-            let restores = context.admin.list_restores().await?;
-            ensure(restores.iter().all(|restore| restore.copied), &restores)
+        retry("the restore is done", async || {
+            let mut operations = context.admin.list_operations(true).await?;
+            operations.retain(|operation| operation.kind == OperationKind::Restore);
+            ensure(
+                matches!(&operations[..], [only] if only.state == OperationState::Done),
+                &operations,
+            )
         })
+    );
+    let restores = retry("restores are listed", async || {
+        context.admin.list_restores().await
+    })
+    .await;
+    assert!(
+        matches!(&restores[..], [only] if only.copied),
+        "{restores:?}"
     );
 }
 
