@@ -1,21 +1,17 @@
-//! `timberline broker`, and shared handling of long-running operations.
+//! `timberline broker`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-use timberline_client::{Admin, Operation, OperationState, PartitionAtRisk};
+use serde_json::json;
+use timberline_client::{Admin, CanStop, Operation, PartitionAtRisk};
 
 use crate::cluster::{BrokersArgs, brokers};
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{Format, columns, key_values, print};
+use crate::operation::{Wait, WaitArgs, operation_value, show_operation, text};
+use crate::output::{columns, print};
 use crate::values::{count, parse_duration};
-
-/// Minimum interval between progress messages.
-const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval between polls of an operation's status.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Drain, reactivate and decommission brokers.
 #[derive(Debug, Args)]
@@ -39,7 +35,8 @@ enum BrokerCommand {
     Decommission(DecommissionArgs),
     /// List running and recently finished operations.
     Operations(ListArgs),
-    /// Cancel an operation. Completed steps are not undone.
+    /// Cancel an operation. Completed steps are not undone, but a topic gets its earlier replication
+    /// factor back.
     Cancel(CancelArgs),
 }
 
@@ -86,7 +83,7 @@ struct DecommissionArgs {
     /// The broker ID.
     #[arg(value_name = "BROKER")]
     broker: i32,
-    /// Validate without making changes.
+    /// Check that the other brokers can take its replicas now, without making changes.
     #[arg(long)]
     dry_run: bool,
     /// Remove the broker from the cluster. It must have no replicas left.
@@ -115,61 +112,6 @@ struct CancelArgs {
     common: AdminArgs,
 }
 
-/// Options for waiting until an operation finishes.
-#[derive(Debug, Args)]
-pub(crate) struct WaitArgs {
-    /// Wait until the operation finishes.
-    #[arg(long)]
-    wait: bool,
-    /// Maximum time to wait (exit code 4 on timeout).
-    #[arg(long, default_value = "1h", value_parser = parse_duration, value_name = "TIME")]
-    wait_timeout: Duration,
-}
-
-impl WaitArgs {
-    pub(crate) fn is_wanted(&self) -> bool {
-        self.wait
-    }
-
-    /// Sleeps until the next check. Returns false if the wait that has `begun` has timed out.
-    pub(crate) async fn pause(&self, begun: Instant) -> bool {
-        let has_time = begun.elapsed() <= self.wait_timeout;
-        if has_time {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        has_time
-    }
-
-    /// Returns the operation's final state, or its current state without `--wait`.
-    pub(crate) async fn wait(
-        &self,
-        admin: &Admin,
-        mut operation: Operation,
-    ) -> Result<Operation, Failure> {
-        let begun = Instant::now();
-        let (mut reported, mut report_at) = (String::new(), begun);
-        while self.wait && operation.state == OperationState::Running {
-            if !operation.message.is_empty()
-                && operation.message != reported
-                && Instant::now() >= report_at
-            {
-                report_at = Instant::now() + REPORT_INTERVAL;
-                reported.clone_from(&operation.message);
-                eprintln!("waiting: {reported}");
-            }
-            if !self.pause(begun).await {
-                return Err(Failure::timed_out(format!(
-                    "{} of {} are done after {:?}; the operation is still running",
-                    operation.done, operation.total, self.wait_timeout
-                ))
-                .next("Check its progress with `timberline broker operations`."));
-            }
-            operation = admin.operation(&operation.operation_id).await?;
-        }
-        Ok(operation)
-    }
-}
-
 pub(crate) async fn run(args: BrokerArgs) -> Result<(), Failure> {
     match args.command {
         BrokerCommand::List(args) => brokers(&args.common).await,
@@ -192,58 +134,6 @@ pub(crate) async fn run(args: BrokerArgs) -> Result<(), Failure> {
     }
 }
 
-pub(crate) fn operation_value(operation: &Operation) -> Value {
-    json!({
-        "id": operation.operation_id,
-        "kind": operation.kind.as_str(),
-        "state": operation.state.as_str(),
-        "broker": operation.broker_id,
-        "topic_id": operation.partition.map(|(topic, _)| topic.to_string()),
-        "partition": operation.partition.map(|(_, partition)| partition),
-        "done": operation.done,
-        "total": operation.total,
-        "started_at_ms": operation.started_at_ms,
-        "ended_at_ms": operation.ended_at_ms,
-        "message": operation.message,
-    })
-}
-
-fn text(operation: &Operation) -> String {
-    key_values(&[
-        ("operation", operation.operation_id.clone()),
-        ("kind", operation.kind.as_str().to_owned()),
-        ("state", operation.state.as_str().to_owned()),
-        ("done", format!("{} of {}", operation.done, operation.total)),
-        ("message", operation.message.clone()),
-    ])
-}
-
-/// Prints an operation, after waiting for it if requested. `None` indicates a dry run.
-pub(crate) async fn show_operation(
-    admin: &Admin,
-    begun: Option<Operation>,
-    waiting: &WaitArgs,
-    output: Format,
-) -> Result<(), Failure> {
-    let Some(begun) = begun else {
-        return print(output, &json!({"operation": null}), || {
-            "validation succeeded; nothing was changed\n".to_owned()
-        });
-    };
-    let operation = waiting.wait(admin, begun).await?;
-    print(output, &operation_value(&operation), || text(&operation))?;
-    match operation.state {
-        OperationState::Failed | OperationState::Cancelled | OperationState::Superseded => {
-            Err(Failure::failed(format!(
-                "the operation is {}: {}",
-                operation.state.as_str(),
-                operation.message
-            )))
-        }
-        _ => Ok(()),
-    }
-}
-
 async fn undrain(args: BrokerIdArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
     let broker = admin.undrain_broker(args.broker).await?;
@@ -254,16 +144,23 @@ async fn undrain(args: BrokerIdArgs) -> Result<(), Failure> {
 }
 
 async fn can_stop(args: CanStopArgs) -> Result<(), Failure> {
-    let begun = Instant::now();
     let admin = args.common.admin().await?;
+    let mut wait = Wait::new(if args.wait {
+        args.wait_timeout
+    } else {
+        Duration::ZERO
+    });
     let response = loop {
-        let response = admin.can_stop(args.broker).await;
-        let waits = args.wait && begun.elapsed() < args.wait_timeout;
-        match response {
-            Ok(response) if response.can_stop || !waits => break response,
-            // The check cannot succeed while the metadata group has no leader.
-            Err(error) if !waits || !error.is_retriable() => return Err(error.into()),
-            _ => tokio::time::sleep(POLL_INTERVAL).await,
+        // The check cannot succeed while the metadata group has no leader.
+        let response = wait
+            .poll(async || admin.can_stop(args.broker).await)
+            .await?;
+        if response.can_stop {
+            break response;
+        }
+        let (cause, remedy) = obstacle(&admin, args.broker, &response).await;
+        if wait.pause(format!("{cause}. {remedy}")).await.is_err() {
+            break response;
         }
     };
     let at_risk = |risk: &PartitionAtRisk| {
@@ -301,6 +198,12 @@ async fn can_stop(args: CanStopArgs) -> Result<(), Failure> {
     if response.can_stop {
         return Ok(());
     }
+    let (cause, remedy) = obstacle(&admin, args.broker, &response).await;
+    Err(Failure::unhealthy(cause).next(remedy))
+}
+
+/// Why a broker cannot stop, and what to do about it.
+async fn obstacle(admin: &Admin, broker: i32, response: &CanStop) -> (String, String) {
     // Report the metadata group separately from topic partitions.
     let metadata = response
         .at_risk
@@ -313,11 +216,24 @@ async fn can_stop(args: CanStopArgs) -> Result<(), Failure> {
         (_, 0) => "the cluster's metadata".to_owned(),
         _ => format!("the cluster's metadata and {partitions}"),
     };
-    Err(Failure::unhealthy(format!(
-        "without broker {} there is no majority in sync for {affected}",
-        args.broker
-    ))
-    .next("Wait until all brokers are online and in sync: `timberline cluster brokers`, `timberline partition list --unhealthy`."))
+    let mut cause = format!("without broker {broker} there is no majority in sync for {affected}");
+    let mut remedy = "Wait until all brokers are online and in sync: `timberline cluster brokers`, `timberline partition list --unhealthy`.".to_owned();
+    let partitions = response
+        .at_risk
+        .iter()
+        .filter(|risk| !risk.topic.starts_with('('));
+    // The smallest majority is the one that waiting is least likely to restore.
+    if let Some(risk) = partitions.min_by_key(|risk| risk.needed) {
+        cause += &format!(", such as {}/{}", risk.topic, risk.partition);
+        let described = admin.describe_topic(&risk.topic).await;
+        if described.is_ok_and(|described| described.topic.replication_factor < 3) {
+            remedy = format!(
+                "Waiting does not help a topic with fewer than three replicas. Run `timberline topic set-replication-factor {} 3 --wait`, or accept that it is unavailable during the restart.",
+                risk.topic
+            );
+        }
+    }
+    (cause, remedy)
 }
 
 async fn decommission(args: DecommissionArgs) -> Result<(), Failure> {
@@ -356,27 +272,4 @@ async fn operations(args: ListArgs) -> Result<(), Failure> {
         let headers = ["OPERATION", "KIND", "BROKER", "STATE", "DONE", "MESSAGE"];
         columns(&headers, &["BROKER", "DONE"], all.iter().map(row).collect())
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use timberline_client::OperationKind;
-
-    use super::*;
-
-    #[test]
-    fn an_operation_in_json() {
-        let operation = Operation {
-            kind: OperationKind::Drain,
-            state: OperationState::Running,
-            broker_id: Some(2),
-            total: 7,
-            ..Operation::default()
-        };
-        let value = operation_value(&operation);
-        assert_eq!(value["kind"], "drain");
-        assert_eq!(value["state"], "running");
-        assert_eq!((&value["done"], &value["total"]), (&0.into(), &7.into()));
-        assert_eq!(value["ended_at_ms"], Value::Null);
-    }
 }

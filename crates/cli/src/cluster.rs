@@ -295,6 +295,14 @@ fn table(status: &ClusterStatus, kafka: &BTreeMap<i32, String>) -> String {
                 |show: &dyn Fn(&BrokerStatus) -> String| state.map_or_else(|| "-".to_owned(), show);
             let condition = match state {
                 Some(state) if !state.writable => "READ-ONLY",
+                Some(state)
+                    if (state.disk_free_bytes as u64)
+                        < timberline_storage::DiskSpace::margin_of(
+                            state.disk_total_bytes as u64,
+                        ) =>
+                {
+                    "FULL"
+                }
                 Some(_) if broker.state == BrokerState::Active => "ok",
                 Some(_) => broker.state.as_str(),
                 None if broker.live => "SILENT",

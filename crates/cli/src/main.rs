@@ -36,6 +36,7 @@ mod json;
 mod kafka_scripts;
 mod kafka_settings;
 mod mirror;
+mod operation;
 mod output;
 mod partition;
 mod ports;

@@ -5,11 +5,11 @@ use clap_complete::ArgValueCandidates;
 use serde_json::{Value, json};
 use timberline_client::{Admin, PartitionInfo, Reason};
 
-use crate::broker::{WaitArgs, operation_value, show_operation};
 use crate::complete::topics;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, print};
+use crate::operation::{WaitArgs, check_outcome, operation_value, show_operation};
+use crate::output::{columns, print, warn};
 use crate::{estimate, unclean_recovery};
 
 /// List partitions, move replicas and transfer leadership.
@@ -239,6 +239,7 @@ async fn balance(args: BalanceArgs) -> Result<(), Failure> {
         "moves": moved.collect::<Vec<_>>(),
         "estimate": effect.map(estimate::value),
         "continuous": plan.is_continuous,
+        "obstacle": plan.obstacle,
     });
     print(args.common.output, &value, || {
         let mut details = String::new();
@@ -247,6 +248,16 @@ async fn balance(args: BalanceArgs) -> Result<(), Failure> {
         }
         if plan.is_continuous {
             details += "\ncontinuous balancing is on\n";
+        }
+        if let Some(operation) = &waited {
+            details += &format!(
+                "\noperation {} is {}\n",
+                operation.operation_id,
+                operation.state.as_str()
+            );
+        }
+        if let Some(obstacle) = plan.obstacle.as_ref().filter(|_| moves.is_empty()) {
+            return format!("no move could be planned, because {obstacle}\n{details}");
         }
         if moves.is_empty() {
             return format!(
@@ -263,7 +274,17 @@ async fn balance(args: BalanceArgs) -> Result<(), Failure> {
         };
         let headers = ["TOPIC", "PARTITION", "FROM", "TO"];
         columns(&headers, &headers[1..], moves.iter().map(row).collect()) + &details
-    })
+    })?;
+    match (&waited, &plan.obstacle) {
+        (Some(operation), _) => check_outcome(operation),
+        (None, Some(obstacle)) => {
+            warn(&format!(
+                "the plan may be incomplete, and balancing would wait, because {obstacle}"
+            ));
+            Ok(())
+        }
+        (None, None) => Ok(()),
+    }
 }
 
 async fn balance_leaders(admin: &Admin, args: &BalanceArgs) -> Result<(), Failure> {

@@ -18,6 +18,7 @@ use clap::{Args, ValueEnum};
 use self::api::Api;
 use self::plan::{Brokers, Pod, Step};
 use crate::failure::Failure;
+use crate::operation::WaitArgs;
 use crate::output::print_text;
 use crate::signals::Signals;
 
@@ -29,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 #[command(after_help = "\
 Examples:
   kubectl -n logs logs deployment/log-timberline-rollout
-  kubectl -n logs exec deployment/log-timberline-rollout -- /timberline rollout status")]
+  kubectl -n logs exec deployment/log-timberline-rollout -- /timberline rollout status --wait")]
 pub(crate) struct RolloutArgs {
     /// What to do.
     #[arg(value_enum)]
@@ -42,6 +43,9 @@ pub(crate) struct RolloutArgs {
     /// Wait until the StatefulSet's annotation timberline/checksum has this value.
     #[arg(long, env = "ROLLOUT_CHECKSUM", value_name = "TEXT")]
     checksum: Option<String>,
+
+    #[command(flatten)]
+    waiting: WaitArgs,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -59,11 +63,7 @@ pub(crate) async fn run(args: RolloutArgs) -> Result<(), Failure> {
         observed: HashMap::new(),
     };
     if let Action::Status = controller.args.action {
-        let brokers = controller.observe().await?;
-        return match brokers.is_complete() {
-            true => print_text(&format!("{}\n", brokers.summary())),
-            false => Err(Failure::unhealthy(brokers.summary())),
-        };
+        return controller.status().await;
     }
     let mut signals = Signals::listen()?;
     let reconciling = async {
@@ -114,6 +114,26 @@ impl Controller {
         }))
     }
 
+    /// Reads the pods themselves. The readiness of the controller's pod follows them some seconds later.
+    async fn status(&mut self) -> Result<(), Failure> {
+        let mut wait = self.args.waiting.begin();
+        loop {
+            let pending = match self.observe().await {
+                Ok(brokers) if brokers.is_complete() => {
+                    return print_text(&format!("{}\n", brokers.summary()));
+                }
+                Ok(brokers) => Failure::unhealthy(brokers.summary()),
+                Err(failure) => failure,
+            };
+            let Some(wait) = &mut wait else {
+                return Err(pending);
+            };
+            let paused = wait.pause(pending.cause().to_owned()).await;
+            paused
+                .map_err(|timeout| timeout.next("Check that pod with `kubectl describe pod`."))?;
+        }
+    }
+
     /// Keeps the brokers on separate nodes, if there have ever been enough.
     async fn separate(&self, brokers: &Brokers) -> Result<(), Failure> {
         let (name, count) = (
@@ -129,7 +149,7 @@ impl Controller {
             self.api.set_exclusive(pod, !pod.is_exclusive).await?;
             if pod.is_exclusive {
                 log(&format!(
-                    "there are too few nodes, so {} may share its node",
+                    "a pod cannot be scheduled, so {} may share its node",
                     pod.name
                 ));
             }

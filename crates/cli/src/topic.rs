@@ -275,13 +275,20 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
         admin.list_topics(args.internal).await?,
     );
     topics.retain(|topic| args.regex.is_empty() || matches(&topic.name));
-    let value = topics.iter().map(topic_value).collect();
+    let sizes = sizes(&admin, &topics).await;
+    let value = topics.iter().map(|topic| {
+        let mut value = topic_value(topic);
+        value["size_bytes"] = json!(sizes.get(&topic.name));
+        value
+    });
+    let value = value.collect();
     let wide = args.common.output.is_wide();
     print(args.common.output, &value, || {
         let mut headers = vec!["TOPIC", "PARTITIONS", "REPLICAS"];
         if wide {
             headers.push("ID");
         }
+        headers.push("SIZE");
         let row = |topic: &TopicInfo| {
             let mut row = vec![
                 topic.name.clone(),
@@ -291,11 +298,40 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
             if wide {
                 row.push(topic.topic_id.to_string());
             }
+            row.push(
+                sizes
+                    .get(&topic.name)
+                    .map_or("-".to_owned(), |size| crate::values::show_size(*size)),
+            );
             row
         };
         let rows = topics.iter().map(row).collect();
-        columns(&headers, &["PARTITIONS", "REPLICAS"], rows)
+        columns(&headers, &["PARTITIONS", "REPLICAS", "SIZE"], rows)
     })
+}
+
+/// The local size of one replica of each topic, if all of its leaders report it in time.
+async fn sizes(admin: &Admin, topics: &[TopicInfo]) -> BTreeMap<String, i64> {
+    use futures::StreamExt;
+    const CONCURRENCY: usize = 32;
+    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+    let led = topics
+        .iter()
+        .filter(|topic| topic.partitions.iter().all(|info| info.leader_id.is_some()));
+    let described = futures::stream::iter(led).map(|topic| admin.describe_topic(&topic.name));
+    let described = described
+        .buffer_unordered(CONCURRENCY)
+        .take_until(tokio::time::sleep(TIMEOUT));
+    let described = described.collect::<Vec<_>>().await.into_iter().flatten();
+    let complete = described.filter(|one| one.partitions.len() == one.topic.partitions.len());
+    complete
+        .map(|one| {
+            (
+                one.topic.name,
+                one.partitions.iter().map(|state| state.size_bytes).sum(),
+            )
+        })
+        .collect()
 }
 
 fn topic_value(topic: &TopicInfo) -> Value {

@@ -97,6 +97,17 @@ pub(crate) async fn leaderless(
     )
 }
 
+/// Names the brokers whose disks are full, if the user may see them.
+pub(crate) async fn full_disks(client: &Client) -> Option<String> {
+    let health = timeout(RESPONSE_TIMEOUT, client.admin().cluster_health())
+        .await
+        .ok()?
+        .ok()?;
+    let mut problems = health.problems.iter();
+    let full = problems.find(|problem| problem.text.contains("full disk"))?;
+    Some(format!("nothing was acknowledged; {}", full.text))
+}
+
 fn without_leader(topic: &TopicInfo, partitions: &[i32]) -> Option<String> {
     let read = topic.partitions.iter();
     let read = read.filter(|info| partitions.is_empty() || partitions.contains(&info.partition));

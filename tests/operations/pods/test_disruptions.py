@@ -96,6 +96,14 @@ def test_brokers_share_nodes_if_there_are_too_few(release):
     release.kubectl("cordon", "node-3")
     release.upgrade({"replicas": 4})
     assert sorted(release.nodes().values()) == ["node-1", "node-1", "node-2", "node-2"]
+    pods = release.running()
     release.kubectl("rollout", "restart", f"statefulset/{NAME}")
-    release.wait()
+    release.kubectl("exec", f"deployment/{NAME}-rollout", "--", "/timberline", "rollout", "status", "--wait")
+    assert release.ready() == {1, 2, 3, 4}
+    assert not release.running().items() & pods.items()
     assert sorted(release.nodes().values()) == ["node-1", "node-1", "node-2", "node-2"]
+    # A broker that has never started needs no decommissioning.
+    release.kubectl("cordon", "-l", "kubernetes.io/hostname")
+    release.begin({"replicas": 5})
+    wait_for("the fifth pod", lambda: 5 in release.pods())
+    release.begin({"replicas": 4})

@@ -1,8 +1,9 @@
 //! `timberline cluster restore`, `cluster rollback`, `topic restore`, and the commands of `backup` for
 //! restored topics.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -16,13 +17,9 @@ use super::{AtArgs, plan, point_name, point_value};
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
+use crate::operation::Wait;
 use crate::output::{Format, columns, print, printable};
-use crate::values::{count, parse_point, show_size, show_time};
-
-/// The interval between status requests grows from the first value to the second.
-const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
-/// Shortest interval between progress lines.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+use crate::values::{count, parse_duration, parse_point, show_size, show_time};
 
 /// Restore a lost cluster's topics, groups, users, ACLs and quotas into this empty cluster.
 ///
@@ -132,6 +129,9 @@ struct FollowArgs {
     /// is no longer needed.
     #[arg(long)]
     wait: bool,
+    /// Maximum time to wait (exit code 4 on timeout). By default, there is no limit.
+    #[arg(long, value_parser = parse_duration, value_name = "TIME")]
+    wait_timeout: Option<Duration>,
     #[command(flatten)]
     common: AdminArgs,
 }
@@ -280,7 +280,7 @@ async fn start(
         Some(name) => topic.topic == *name,
         None => topic.from == restore,
     };
-    let topics = follow(admin, args.wait, selects).await?;
+    let topics = follow(admin, args.wait, args.wait_timeout, selects).await?;
     report(args.common.output, &restore, &topics, notes)?;
     if args.wait {
         explain_sources(admin).await?;
@@ -326,7 +326,7 @@ pub(super) async fn resume_retention(args: RetentionArgs) -> Result<(), Failure>
 pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
     let admin = args.follow.common.admin().await?;
     let topics = match args.follow.wait {
-        true => follow(&admin, true, |_| true).await?,
+        true => follow(&admin, true, args.follow.wait_timeout, |_| true).await?,
         false => admin.list_restores().await?,
     };
     let value = json!({"topics": topics.iter().map(status_value).collect::<Vec<_>>()});
@@ -362,13 +362,27 @@ fn check_intact(topics: &[RestoreStatus]) -> Result<(), Failure> {
 pub(crate) async fn follow(
     admin: &Admin,
     until_copied: bool,
+    timeout: Option<Duration>,
     selects: impl Fn(&RestoreStatus) -> bool,
 ) -> Result<Vec<RestoreStatus>, Failure> {
-    let (began, mut shown) = (Instant::now(), (Instant::now(), String::new()));
+    let (mut wait, mut known) = (
+        Wait::new(timeout.unwrap_or(Duration::MAX)),
+        Vec::<RestoreStatus>::new(),
+    );
     loop {
         let mut topics = admin.list_restores().await?;
         topics.retain(&selects);
         let is_done = |topic: &RestoreStatus| topic.copied && !topic.awaits_point;
+        let names = BTreeSet::from_iter(topics.iter().map(|topic| &topic.topic));
+        if let Some(deleted) = known
+            .iter()
+            .find(|topic| !is_done(topic) && !names.contains(&topic.topic))
+        {
+            return Err(Failure::failed(format!(
+                "{} was deleted before its restore ended",
+                deleted.topic
+            )));
+        }
         let loading = sum(&topics, |topic| topic.loading_partitions.into());
         if loading == 0 && (!until_copied || topics.iter().all(is_done)) {
             return Ok(topics);
@@ -387,14 +401,10 @@ pub(crate) async fn follow(
             all - loading,
             count(all, "partition"),
             show_size(sum(&topics, |topic| topic.pending_bytes)),
-            printable(&error.unwrap_or_default())
+            error.unwrap_or_default()
         );
-        if line != shown.1 && shown.0.elapsed() >= PROGRESS_INTERVAL {
-            // Ignore a closed standard error.
-            let _ = writeln!(io::stderr(), "{line}");
-            shown = (Instant::now(), line);
-        }
-        tokio::time::sleep((began.elapsed() / 10).clamp(POLL_INTERVALS.0, POLL_INTERVALS.1)).await;
+        wait.pause(line).await?;
+        known = topics;
     }
 }
 

@@ -20,7 +20,7 @@ use crate::connect::ClientArgs;
 use crate::failure::Failure;
 use crate::output::print_text;
 use crate::values::{count, parse_duration, show_size};
-use crate::{broker as operations, cluster, group, partition};
+use crate::{cluster, group, operation, partition};
 
 use archive::Archive;
 
@@ -200,7 +200,7 @@ async fn collect_cluster(
     }
     match admin.list_operations(true).await {
         Ok(all) => {
-            let value: Value = all.iter().map(operations::operation_value).collect();
+            let value: Value = all.iter().map(operation::operation_value).collect();
             archive.add_json("cluster/operations.json", &value)?;
         }
         Err(error) => archive.note("cluster/operations.json", error),

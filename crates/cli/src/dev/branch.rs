@@ -95,7 +95,7 @@ pub(crate) async fn run(args: BranchArgs) -> Result<(), Failure> {
         (request.at_ms, request.number) = (point.at_ms, point.number);
         (request.branch, request.download) = (true, args.download);
         if is_restored {
-            return follow(&admin, false, |_| true)
+            return follow(&admin, false, None, |_| true)
                 .await
                 .map(|topics| (None, topics));
         }
@@ -103,7 +103,7 @@ pub(crate) async fn run(args: BranchArgs) -> Result<(), Failure> {
         prepare(&admin, &mut request).await?;
         let restore = admin.restore(request).await?;
         std::fs::write(&marker, &wanted).map_err(io_failure)?;
-        Ok((Some(restore), follow(&admin, false, |_| true).await?))
+        Ok((Some(restore), follow(&admin, false, None, |_| true).await?))
     };
     let (restore, topics) = tokio::select! {
         restored = restore => restored?,

@@ -352,6 +352,7 @@ fn watch(
     let (client, topic) = (client.clone(), args.topic.clone());
     let partitions: Vec<i32> = args.partition.into_iter().collect();
     let before = AtomicU64::new(0);
+    let of_stall = std::sync::Mutex::<Arc<tokio::sync::OnceCell<Option<String>>>>::default();
     Watch::start(move || {
         let now = tally.acknowledged();
         let has_more = producer
@@ -359,13 +360,30 @@ fn watch(
             .is_some_and(|one| one.buffered_bytes() > 0);
         let is_stuck = before.swap(now, Ordering::Relaxed) == now && has_more;
         let (client, topic, partitions) = (client.clone(), topic.clone(), partitions.clone());
+        // The cluster's health is requested once for each stall.
+        let mut of_stall = of_stall
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner);
+        if !is_stuck {
+            *of_stall = Arc::default();
+        }
+        let full_disks = Arc::clone(&of_stall);
         async move {
             if !is_stuck {
                 return Ok(None);
             }
             // Report the stall even if the metadata request fails.
-            let cause = leaderless(&client, &topic, &partitions).await;
-            Ok(Some(cause.ok().flatten().unwrap_or_else(|| {
+            let mut cause = leaderless(&client, &topic, &partitions)
+                .await
+                .ok()
+                .flatten();
+            if cause.is_none() {
+                cause = full_disks
+                    .get_or_init(|| crate::waiting::full_disks(&client))
+                    .await
+                    .clone();
+            }
+            Ok(Some(cause.unwrap_or_else(|| {
                 format!("nothing was acknowledged for {WARN_AFTER:?}")
             })))
         }

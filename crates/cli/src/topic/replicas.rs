@@ -1,17 +1,15 @@
 //! `timberline topic set-replication-factor`.
 
-use std::time::Instant;
-
 use clap::Args;
 use clap_complete::ArgValueCandidates;
 use serde_json::json;
-use timberline_client::{Admin, PartitionInfo};
+use timberline_client::{Admin, OperationKind, PartitionInfo, TopicInfo};
 
-use crate::broker::WaitArgs;
 use crate::complete::topics;
 use crate::connect::AdminArgs;
 use crate::estimate;
 use crate::failure::Failure;
+use crate::operation::{Wait, WaitArgs, progress};
 use crate::output::print;
 use crate::values::count;
 
@@ -44,19 +42,10 @@ pub(super) async fn run(args: FactorArgs) -> Result<(), Failure> {
     let effect = admin
         .set_replication_factor(&args.topic, args.factor, args.dry_run)
         .await?;
-    let begun = Instant::now();
-    let pending = loop {
-        let pending = pending_partitions(&admin, &args).await?;
-        if pending == 0 || args.dry_run || !args.waiting.is_wanted() {
-            break pending;
-        }
-        if !args.waiting.pause(begun).await {
-            let message = format!(
-                "the change continues, with {} left",
-                count(pending, "partition")
-            );
-            return Err(Failure::timed_out(message)
-                .next("See `timberline partition list` and `timberline cluster health`."));
+    let pending = match args.waiting.begin().filter(|_| !args.dry_run) {
+        Some(wait) => await_factor(&admin, &args, wait).await.map(|()| 0)?,
+        None => {
+            pending_partitions(&admin.describe_topic(&args.topic).await?.topic, args.factor).len()
         }
     };
     let value = json!({
@@ -80,12 +69,42 @@ pub(super) async fn run(args: FactorArgs) -> Result<(), Failure> {
     })
 }
 
-async fn pending_partitions(admin: &Admin, args: &FactorArgs) -> Result<usize, Failure> {
+fn pending_partitions(topic: &TopicInfo, factor: i32) -> Vec<&PartitionInfo> {
     let is_pending = |info: &&PartitionInfo| {
-        info.replicas.len() != args.factor as usize
+        info.replicas.len() != factor as usize
             || !info.adding.is_empty()
             || !info.removing.is_empty()
     };
-    let topic = admin.describe_topic(&args.topic).await?.topic;
-    Ok(topic.partitions.iter().filter(is_pending).count())
+    topic.partitions.iter().filter(is_pending).collect()
+}
+
+/// Checks the partitions themselves, because a cluster below feature level 18 has no operation for this.
+async fn await_factor(admin: &Admin, args: &FactorArgs, mut wait: Wait) -> Result<(), Failure> {
+    loop {
+        let topic = wait
+            .poll(async || admin.describe_topic(&args.topic).await)
+            .await?
+            .topic;
+        let pending = pending_partitions(&topic, args.factor);
+        if pending.is_empty() {
+            return Ok(());
+        }
+        let running = admin.list_operations(false).await.unwrap_or_default();
+        let own = running.iter().find(|operation| {
+            operation.kind == OperationKind::ReplicationFactor
+                && operation.partition == Some((topic.topic_id, -1))
+        });
+        if topic.replication_factor != args.factor {
+            let (name, factor) = (&args.topic, topic.replication_factor);
+            let cause = format!(
+                "the change was cancelled or replaced: the factor of {name} is now {factor}"
+            );
+            return Err(Failure::failed(cause));
+        }
+        let mut state = format!("{} left", count(pending.len(), "partition"));
+        if let Some(id) = pending.iter().find_map(|info| info.offline.first()) {
+            state += &format!("; broker {id} is offline");
+        }
+        wait.pause(own.map_or(state, progress)).await?;
+    }
 }

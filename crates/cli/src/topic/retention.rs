@@ -21,11 +21,14 @@ fn value<'a>(entries: &'a [ConfigEntry], key: &str) -> Option<&'a str> {
     Some(&entry.value)
 }
 
+fn deletes(entries: &[ConfigEntry]) -> bool {
+    value(entries, "cleanup.policy").is_none_or(|policy| policy.contains("delete"))
+}
+
 /// A limit as it applies. `None` if it is absent, and the maximum if it is unlimited.
 fn limit(entries: &[ConfigEntry], key: &str) -> Option<i64> {
     let limit: i64 = value(entries, key)?.trim().parse().ok()?;
-    let deletes = value(entries, "cleanup.policy").is_none_or(|policy| policy.contains("delete"));
-    Some(if limit < 0 || !deletes {
+    Some(if limit < 0 || !deletes(entries) {
         i64::MAX
     } else {
         limit
@@ -36,19 +39,31 @@ fn limit(entries: &[ConfigEntry], key: &str) -> Option<i64> {
 pub(super) struct Lowered {
     ms: Option<i64>,
     bytes: Option<i64>,
+    /// A limit has changed, but the topic is only compacted.
+    is_ignored: bool,
 }
 
 impl Lowered {
     pub(super) fn between(before: &[ConfigEntry], after: &[ConfigEntry]) -> Lowered {
+        // `after` may have only the settings that have changed.
+        let after = &[after, before].concat();
+        let is_changed = |key: &&str| value(after, key) != value(before, key);
+        let is_ignored = !before.is_empty() && !deletes(after) && KEYS[..2].iter().any(is_changed);
         let lowered = |key| limit(after, key).filter(|new| Some(*new) < limit(before, key));
         Lowered {
             ms: lowered("retention.ms"),
             bytes: lowered("retention.bytes"),
+            is_ignored,
         }
     }
 
     /// Prints a warning for each limit. `deletes` is the verb.
     pub(super) fn warn(&self, topic: &str, deletes: &str) {
+        if self.is_ignored {
+            warn(&format!(
+                "retention does not apply to {topic}, which is compacted; to delete old records too, set cleanup.policy=compact,delete"
+            ));
+        }
         if let Some(ms) = self.ms {
             let age = humantime::format_duration(Duration::from_millis(ms.unsigned_abs()));
             warn(&format!(

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use timberline_client::{
     CompactionStatus, ConfigEntry, ConfigSource, PartitionInfo, PartitionState, TopicDescription,
-    TopicStorage,
+    TopicInfo, TopicStorage,
 };
 
 use super::tier;
@@ -30,7 +30,29 @@ fn out_of_sync(info: &PartitionInfo) -> Option<Vec<i32>> {
     info.leader_id.map(|_| lagging.collect())
 }
 
+/// The replicas that the partitions have, and the factor if it differs.
+fn replicas_text(topic: &TopicInfo) -> String {
+    let counts = BTreeSet::from_iter(
+        topic
+            .partitions
+            .iter()
+            .map(|info| info.replicas.len() as i32),
+    );
+    let factor = topic.replication_factor;
+    match (counts.first(), counts.last()) {
+        (Some(least), Some(most)) if least != most => {
+            format!("{least} to {most}, but the replication factor is {factor}")
+        }
+        (Some(all), _) if *all != factor => {
+            format!("{all}, but the replication factor is {factor}")
+        }
+        _ => factor.to_string(),
+    }
+}
+
 fn replication_text(partitions: &[PartitionInfo]) -> String {
+    let is_changing = |info: &&PartitionInfo| !info.adding.is_empty() || !info.removing.is_empty();
+    let changing = partitions.iter().filter(is_changing).count();
     let states: Vec<_> = partitions.iter().map(out_of_sync).collect();
     let leaderless = states.iter().filter(|ids| ids.is_none()).count();
     let lagging = states
@@ -41,11 +63,12 @@ fn replication_text(partitions: &[PartitionInfo]) -> String {
     let problems = [
         (leaderless, "without a leader"),
         (lagging, "under-replicated"),
+        (changing, "being reassigned"),
     ];
     let problems = problems.into_iter().filter(|(number, _)| *number > 0);
     let problems =
         problems.map(|(number, state)| format!("{} {state}", count(number, "partition")));
-    match leaderless + lagging {
+    match leaderless + lagging + changing {
         0 => "all replicas in sync".to_owned(),
         _ => problems.collect::<Vec<_>>().join(", "),
     }
@@ -115,7 +138,7 @@ pub(super) fn description_table(storage: &TopicStorage, wide: bool) -> String {
     let mut head = vec![
         ("topic", topic.topic.name.clone()),
         ("id", topic.topic.topic_id.to_string()),
-        ("replicas", topic.topic.replication_factor.to_string()),
+        ("replicas", replicas_text(&topic.topic)),
         ("state", replication_text(&topic.topic.partitions)),
         ("offsets", sum(offsets.to_string())),
         ("size", sum(show_size(size))),

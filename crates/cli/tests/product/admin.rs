@@ -42,9 +42,20 @@ fn topic_lifecycle() {
             "name",
             "partitions",
             "replication_factor",
+            "size_bytes",
             "topic_id"
         ]
     );
+    let described = broker
+        .run(&["topic", "describe", "t", "-o", "json"])
+        .ok()
+        .json();
+    let sizes = [0, 1].map(|number| {
+        described["partitions"][number]["size_bytes"]
+            .as_i64()
+            .unwrap()
+    });
+    assert_eq!(list[0]["size_bytes"], sizes[0] + sizes[1]);
     assert_eq!(
         (&list[0]["name"], &list[0]["partitions"]),
         (&json!("t"), &json!(2))
