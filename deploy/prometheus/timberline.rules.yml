@@ -207,6 +207,17 @@ groups:
             Writes will then fail with STORAGE_FULL.
           runbook_url: docs/runbook/DiskFillsSoon.md
 
+      - alert: TimberlineWritesRejected
+        expr: sum by (cluster) (timberline_partitions_rejecting_writes) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $value }} partitions reject writes because disks are full'
+          description: >-
+            Producers to these partitions get STORAGE_FULL until space is freed. Reads and group commits continue.
+          runbook_url: docs/runbook/WritesRejected.md
+
       - alert: TimberlineSlowSync
         expr: >-
           histogram_quantile(0.99, sum by (cluster, instance, le)

@@ -20,6 +20,7 @@ const PAGES: &[(&str, &str)] = &[
     page!("NoTargets"),
     page!("ElectionStorm"),
     page!("UnderReplicated"),
+    page!("WritesRejected"),
     page!("RackNotSurvivable"),
     page!("NoRoomToRepair"),
     page!("ClockOff"),

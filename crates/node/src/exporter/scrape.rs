@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use prometheus::TextEncoder;
 use timberline_state::metadata::leaders::rack_loss_survivable;
 use timberline_state::metadata::moves;
+use timberline_storage::Admission;
 use timberline_tls::BrokerTls;
 use uuid::Uuid;
 
@@ -18,8 +19,8 @@ use crate::base::metrics::catalog::{
     MAPPED, PARTITIONS, PEER_BATCHES, PEER_BYTES_DROPPED, PEER_CONNECTIONS, PEER_DROPPED,
     PEER_MALFORMED, PEER_RECEIVED, PEER_SENT, PEER_UPDATES_DROPPED, POOL_SIZE, PRODUCERS_DROPPED,
     PRODUCERS_EVICTED, QUEUE_BYTES, QUEUE_ITEMS, RACK_LOSS_SURVIVABLE, RACK_VIOLATIONS,
-    REPAIR_SPACE_MISSING, REPLICATION_LAG, SEGMENTS, SEGMENTS_REUSED, TOPICS, TRANSACTION_AGE,
-    TRANSACTIONS_OPEN, WRITABLE,
+    REJECTING_WRITES, REPAIR_SPACE_MISSING, REPLICATION_LAG, SEGMENTS, SEGMENTS_REUSED, TOPICS,
+    TRANSACTION_AGE, TRANSACTIONS_OPEN, WRITABLE,
 };
 use crate::base::metrics::text::Text;
 use crate::groups::lag::GroupMetrics;
@@ -96,6 +97,7 @@ fn disk(replicas: &LocalReplicas, budget: &Budget, text: &mut Text) {
         text.unlabeled(&DISK_SIZE, bytes);
     }
     text.unlabeled(&WRITABLE, replicas.store.poisoned().is_none());
+    text.unlabeled(&REJECTING_WRITES, rejecting_writes(replicas));
     let mut queues = text.metric(&QUEUE_BYTES);
     queues.add(&["in_flight"], budget.in_flight());
     queues.add(&["unsynced"], stats.pending_bytes);
@@ -105,6 +107,32 @@ fn disk(replicas: &LocalReplicas, budget: &Budget, text: &mut Text) {
     }
     text.metric(&QUEUE_ITEMS)
         .add(&["shard_inbox"], replicas.shards.queued());
+}
+
+/// Counts the partitions whose local leader would reject records now, whether or not any arrive.
+fn rejecting_writes(replicas: &LocalReplicas) -> usize {
+    let topology = &replicas.topology;
+    let online = topology.live_brokers().into_iter();
+    let (full, with_room): (Vec<_>, Vec<_>) = online.partition(|id| topology.is_disk_full(*id));
+    if full.is_empty() {
+        return 0;
+    }
+    let table = replicas.metadata.table().clone();
+    let rejecting = table.partitions().filter(|(topic, number, partition)| {
+        let hosted = topology.hosted(topic.id, *number);
+        let voters = &partition.replicas;
+        let count = |brokers: &[i32]| {
+            voters
+                .iter()
+                .filter(|voter| brokers.contains(&voter.broker))
+                .count()
+        };
+        let is_full = full.contains(&topology.me());
+        hosted.is_some_and(|hosted| hosted.leader_state().is_local && !hosted.log.ignores_margin())
+            && Admission::decide(voters.len(), count(&full), count(&with_room), is_full)
+                != Admission::Accept
+    });
+    rejecting.count()
 }
 
 /// Reports the certificate's remaining validity by the host's clock, which TLS also uses.

@@ -129,6 +129,17 @@ async fn an_unreadable_record_disables_its_group_until_repair() {
     assert_eq!(damaged(&broker).await, ["damaged"]);
     let (_, metrics) = broker.http("/metrics").await;
     assert!(metrics.contains("\ntimberline_groups_damaged 1\n"));
+    // For `tests/operations/deploy/faults.py`.
+    if let Some(path) = std::env::var_os("RECORD_METRICS") {
+        let lines = metrics
+            .lines()
+            .filter(|line| line.contains("timberline_group") && !line.starts_with("# HELP"));
+        std::fs::write(
+            path,
+            String::from_iter(lines.map(|line| format!("{line}\n"))),
+        )
+        .unwrap();
+    }
     assert!(metrics.contains("\ntimberline_group_log_inconsistencies_total 1\n"));
 
     for (validate_only, unread_records) in [(true, 1), (false, 1), (true, 0)] {

@@ -142,6 +142,8 @@ metrics! {
     FSYNC: Histogram "timberline_fsync_duration_seconds" ["kind"] Broker ("4")
         "Duration of a sync, by kind: journal (required for every acknowledgement), direct, checkpoint or table.";
     WRITABLE: Gauge "timberline_writable" [] Broker ("1") "0 after a failed sync, until a restart; otherwise 1.";
+    REJECTING_WRITES: Gauge "timberline_partitions_rejecting_writes" [] Broker ("1")
+        "Partitions that this broker leads, and that reject records because too many of their disks are full.";
     DISK_FREE: Gauge "timberline_disk_free_bytes" [] Broker ("1")
         "Free space on the file system of the data directory or of its segments, whichever is less. Omitted if unavailable.";
     DISK_SIZE: Gauge "timberline_disk_size_bytes" [] Broker ("1")
