@@ -67,7 +67,7 @@ removes the label (ADR 0078). The domains are always fewer than minDomains, so t
 {{- if include "timberline.rolloutImage" . -}}
 {{- $key := "preferredDuringSchedulingIgnoredDuringExecution" -}}
 {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "timberline.selector" . | fromYaml)) -}}
-{{- $rules := $affinity.podAntiAffinity | default dict -}}
+{{- $rules := get $affinity "podAntiAffinity" | default dict -}}
 {{- $_ := set $rules $key (append (get $rules $key | default list) (dict "weight" 100 "podAffinityTerm" $term)) | set $affinity "podAntiAffinity" -}}
 {{- end -}}
 {{- toYaml $affinity -}}

@@ -244,3 +244,22 @@ tests:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 4m, exp_samples: []}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 13m, exp_samples: []}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 20m, exp_samples: []}
+  - name: one partition rejects writes, first briefly and then for good
+    interval: 30s
+    input_series:
+      - series: up{job="timberline", instance="b1"}
+        values: 1x40
+      - series: timberline_partitions_rejecting_writes{job="timberline", cluster="c", instance="b1"}
+        values: 0x5 1 0x5 1x20
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 2m, exp_samples: []}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 7m, exp_samples: []}
+    alert_rule_test:
+      - alertname: TimberlineWritesRejected
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c}
+            exp_annotations:
+              summary: '1 partitions reject writes because disks are full'
+              description: Producers to these partitions get STORAGE_FULL until space is freed. Reads and group commits continue.
+              runbook_url: docs/runbook/WritesRejected.md
