@@ -16,6 +16,8 @@ use crate::usage::{CpuTime, OnDisk, memory_bytes, on_disk, open_files};
 const METADATA_LOG: &str = "logs/00000000000000000000000000000000";
 /// The directory that holds deleted segments for reuse.
 const POOL: &str = "pool";
+/// The reserve file. Its size is bounded, and grows some time after the coordinators' logs are created.
+const RESERVE: &str = "spare";
 
 /// Sample counts, which determine measurement precision.
 struct SampleCounts {
@@ -121,7 +123,7 @@ pub(super) async fn measure<const N: usize>(
 
 impl Harness<'_> {
     async fn measure_idle(&mut self) -> Result<SoakFigures> {
-        let mut excluded = vec![Path::new(POOL).to_owned()];
+        let mut excluded = vec![Path::new(POOL).to_owned(), Path::new(RESERVE).to_owned()];
         for topic in [PERMANENT_TOPIC, SINGLE_BATCH_TOPIC, JOBS_TOPIC] {
             let id = self.observer.fetch_topic(topic).await?.topic_id.0;
             let id: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
