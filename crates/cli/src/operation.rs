@@ -1,7 +1,7 @@
 //! Waits for long operations, and shows their progress.
 //!
-//! **Invariant.** A wait returns `Ok` only after the cluster has reported the goal, and is never silent
-//! for long: every `--wait` goes through [`Wait`].
+//! **Invariant.** A wait returns `Ok` only after the cluster has reported the goal. Every `--wait`
+//! goes through [`Wait`], which reports the progress and the obstacle whenever they change.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
@@ -69,7 +69,7 @@ impl Wait {
         Ok(())
     }
 
-    /// Sends a request until it succeeds or fails for good. Operations outlast a change of the controller.
+    /// Sends a request until it succeeds or fails permanently. Operations outlast a change of the controller.
     pub(crate) async fn poll<T>(
         &mut self,
         request: impl AsyncFn() -> Result<T, Error>,

@@ -210,7 +210,7 @@ pub struct CatchingUp {
 /// `in_sync` is `None` for a partition without a known leader.
 ///
 /// Partitions that waiting cannot help are omitted: those with fewer than three replicas, and those
-/// that have lost a majority for good.
+/// that have permanently lost a majority.
 pub fn catching_up(
     table: &Table,
     in_sync: impl Fn(Uuid, i32) -> Option<Vec<i32>>,

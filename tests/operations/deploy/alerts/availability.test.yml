@@ -244,7 +244,7 @@ tests:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 4m, exp_samples: []}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 13m, exp_samples: []}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 20m, exp_samples: []}
-  - name: one partition rejects writes, first briefly and then for good
+  - name: one partition rejects writes, first briefly and then permanently
     interval: 30s
     input_series:
       - series: up{job="timberline", instance="b1"}
