@@ -95,18 +95,19 @@ pub(crate) enum ParseError {
     },
 }
 
+fn without_location(error: &serde_json::Error) -> String {
+    let message = error.to_string();
+    let location = format!(" at line {} column {}", error.line(), error.column());
+    message
+        .strip_suffix(&location)
+        .unwrap_or(&message)
+        .to_owned()
+}
+
 impl ParseError {
     fn invalid(text: &[u8], error: &serde_json::Error) -> ParseError {
-        let (line, column) = (error.line(), error.column());
-        let message = error.to_string();
-        let location = format!(" at line {line} column {column}");
-        let mut why = format!(
-            "{} (column {column})",
-            message.strip_suffix(&location).unwrap_or(&message)
-        );
-        if why.starts_with("unknown field") {
-            why += "; to store each line as a value, omit --format json";
-        }
+        let line = error.line();
+        let mut why = format!("{} (column {})", without_location(error), error.column());
         let good = std::str::from_utf8(text).err().map(|bad| bad.valid_up_to());
         let before = text
             .split(|&byte| byte == b'\n')
@@ -355,7 +356,31 @@ mod tests {
             (r#"{"vlaue":"x"}"#, "vlaue"),
             (r#"{"value":"x","value_base64":"AA=="}"#, "both"),
             (r#"{"key_base64":"?"}"#, "key_base64"),
-            (r#"{"value":1}"#, "string"),
+            (
+                r#"{"value":1}"#,
+                "`value`: invalid type: integer `1`, expected a string",
+            ),
+            (
+                r#"{"value":{"n":1},"headers":{"a":"b"}}"#,
+                "`headers`: invalid type: map",
+            ),
+            (
+                r#"{"value":{"n":1},"headers":[{"key":1}]}"#,
+                "`headers`: invalid type: integer",
+            ),
+            (
+                r#"{"key":[],"timestamp_ms":"now","partition":"one"}"#,
+                "`timestamp_ms`: invalid",
+            ),
+            (r#"{"value":{},"vlaue":1}"#, "unknown field `vlaue`"),
+            (
+                r#"{"partition":0,"offset":1,"ts":"now","payload":"x"}"#,
+                "`ts`: invalid",
+            ),
+            (
+                r#"{"partition":0,"offset":1,"payload":"x","headers":[1]}"#,
+                "`headers`: they are not",
+            ),
             ("[]", "object"),
         ] {
             let error = parse(text).unwrap_err();

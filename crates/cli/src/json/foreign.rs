@@ -6,10 +6,12 @@ use serde::de::{Deserialize, Deserializer, Error, MapAccess, Visitor};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::{Field, HeaderJson, ParseError, RecordJson};
+use super::{Field, HeaderJson, ParseError, RecordJson, without_location};
 
 type Fields<'a> = BTreeMap<&'a str, &'a RawValue>;
 
+const HEADERS_FORM: &str = r#"write them as [{"key":"source","value":"web"}]"#;
+const AS_VALUE: &str = "to store each line as a value, omit --format json";
 const BINARY: &str = "kcat's and rpk's JSON cannot hold this record's binary data; copy such topics with `timberline mirror`";
 
 /// Refuses a repeated field, of which a map would keep only the last.
@@ -63,14 +65,46 @@ pub(super) fn parse(text: &[u8]) -> Option<Result<(RecordJson, usize), ParseErro
         && fields
             .values()
             .any(|json| json.get().replace(r"\\", "").contains(r"\ufffd"));
-    let record = translate(fields)?;
+    let record = match translate(fields)? {
+        Ok(record) => record,
+        Err(invalid) => return Some(Err(invalid.locate(text))),
+    };
     Some(match is_lossy {
         true => Err(binary()),
         false => Ok((record, objects.byte_offset())),
     })
 }
 
-fn translate(mut fields: Fields<'_>) -> Option<RecordJson> {
+/// The first field of a record that cannot be accepted.
+struct InvalidField<'a> {
+    name: &'a str,
+    /// A part of the record's text.
+    json: &'a RawValue,
+    reason: String,
+}
+
+impl<'a> InvalidField<'a> {
+    /// Checks a field that the input calls `name`, and `RecordJson` calls `own_name`.
+    fn check(name: &'a str, own_name: &str, json: &'a RawValue) -> Option<InvalidField<'a>> {
+        let alone = serde_json::to_string(&Fields::from([(own_name, json)])).ok()?;
+        let reason = without_location(&serde_json::from_str::<RecordJson>(&alone).err()?);
+        Some(InvalidField { name, json, reason })
+    }
+
+    fn locate(self, text: &[u8]) -> ParseError {
+        let start = self.json.get().as_ptr().addr() - text.as_ptr().addr();
+        let InvalidField { name, reason, .. } = self;
+        let reason = match name {
+            "headers" => format!("`headers`: {reason}; {HEADERS_FORM}"),
+            _ if reason.starts_with("unknown field") => format!("{reason}; {AS_VALUE}"),
+            _ => format!("`{name}`: {reason}"),
+        };
+        let line = 1 + memchr::memchr_iter(b'\n', &text[..start]).count();
+        ParseError::Invalid { line, reason }
+    }
+}
+
+fn translate(mut fields: Fields<'_>) -> Option<Result<RecordJson, InvalidField<'_>>> {
     // An application's events may have a timestamp or a payload too.
     let is_export = fields.contains_key("offset") && fields.contains_key("partition");
     let mut headers = None;
@@ -79,28 +113,39 @@ fn translate(mut fields: Fields<'_>) -> Option<RecordJson> {
         headers = fields.remove("headers");
     }
     let mut renamed = Fields::new();
+    let mut names = Vec::new();
     for (name, json) in fields {
-        let name = match name {
+        let own_name = match name {
             "ts" | "timestamp" if is_export && json.get() == "-1" => continue,
             "ts" | "timestamp" if is_export => "timestamp_ms",
             "payload" if is_export => "value",
             other => other,
         };
-        let name = match (name, json.get().starts_with(['{', '['])) {
+        let own_name = match (own_name, json.get().starts_with(['{', '['])) {
             ("key", true) => "key_json",
             ("value", true) => "value_json",
-            _ => name,
+            _ => own_name,
         };
-        if renamed.insert(name, json).is_some() {
-            return None;
+        if renamed.insert(own_name, json).is_some() {
+            let reason = format!("another field already gives `{own_name}`");
+            return Some(Err(InvalidField { name, json, reason }));
         }
+        names.push((name, own_name, json));
     }
-    let mut record: RecordJson =
-        serde_json::from_str(&serde_json::to_string(&renamed).ok()?).ok()?;
-    if let Some(headers) = headers {
-        record.headers = kcat_headers(headers)?;
+    let Ok(mut record) = serde_json::from_str::<RecordJson>(&serde_json::to_string(&renamed).ok()?)
+    else {
+        names.sort_by_key(|(.., json)| json.get().as_ptr());
+        let check = |(name, own_name, json)| InvalidField::check(name, own_name, json);
+        return names.into_iter().find_map(check).map(Err);
+    };
+    if let Some(json) = headers {
+        let Some(headers) = kcat_headers(json) else {
+            let (name, reason) = ("headers", "they are not in kcat's form".to_owned());
+            return Some(Err(InvalidField { name, json, reason }));
+        };
+        record.headers = headers;
     }
-    Some(record)
+    Some(Ok(record))
 }
 
 /// Names alternate with values. Older versions of kcat write an object.
