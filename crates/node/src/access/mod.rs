@@ -21,6 +21,7 @@ use self::tokens::Tokens;
 use crate::Error;
 use crate::base::clock;
 use crate::base::config::{AccessMode, BrokerConfig};
+use crate::base::connection_login::TokenLogin;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::password_login::PasswordLogin;
 
@@ -41,8 +42,8 @@ pub(crate) enum Validity {
     WhileConnected,
     /// Valid until the user is deleted. Used for passwords.
     WhileUserExists(Arc<PasswordLogin>),
-    /// Valid until this time, in milliseconds since the Unix epoch. Used for tokens.
-    Until(i64),
+    /// Valid until the token expires.
+    UntilExpiry(Arc<TokenLogin>),
 }
 
 impl User {
@@ -55,8 +56,8 @@ impl User {
                 "user {} no longer exists, or was created again",
                 self.name
             )),
-            Validity::Until(until_ms) if clock::now_ms() < *until_ms => None,
-            Validity::Until(_) => Some("the token has expired".to_owned()),
+            Validity::UntilExpiry(login) if login.is_valid(clock::now_ms()) => None,
+            Validity::UntilExpiry(_) => Some("the token has expired".to_owned()),
         }
     }
 }

@@ -24,9 +24,9 @@ use tonic::transport::server::Connected;
 
 use crate::Error;
 use crate::base::addresses::reached_by;
+use crate::base::connection_login::ConnectionLogin;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::log_limiter::LogLimiter;
-use crate::base::password_login::ConnectionLogin;
 use crate::base::warnings::WarningSubject;
 
 /// Size in bytes of the HTTP/2 connection preface (RFC 9113, section 3.4). An HTTP/1.1 request is
@@ -297,7 +297,7 @@ pub struct Origin {
     pub reached: Option<IpAddr>,
     /// The result of the TLS handshake.
     pub handshake: PeerCertificate,
-    pub(crate) login: ConnectionLogin,
+    pub(crate) login: Arc<ConnectionLogin>,
 }
 
 /// A connection that holds a listener slot, has a handshake deadline and can be closed by the
@@ -306,7 +306,7 @@ pub struct Connection {
     stream: Incoming,
     uses_zero_copy: bool,
     handshake: PeerCertificate,
-    login: ConnectionLogin,
+    login: Arc<ConnectionLogin>,
     listener: &'static str,
     lifecycle: Arc<Lifecycle>,
     /// Rate limiter for logging handshake failures.
@@ -350,7 +350,7 @@ impl Connection {
             reached: local.and_then(|local| reached_by(peer, local)),
             stream: Incoming::new(stream, listener.tls.as_ref(), &handshake),
             handshake,
-            login: ConnectionLogin::default(),
+            login: Arc::default(),
             listener: listener.key,
             lifecycle: Arc::clone(&lifecycle),
             failures: Arc::clone(&listener.failures),

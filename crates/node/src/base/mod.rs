@@ -7,6 +7,7 @@ pub(crate) mod backoff;
 pub(crate) mod clock;
 pub mod config;
 pub(crate) mod connected;
+pub(crate) mod connection_login;
 pub(crate) mod error;
 pub(crate) mod events;
 pub(crate) mod lifecycle;

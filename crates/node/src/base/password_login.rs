@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use arc_swap::ArcSwapOption;
 use timberline_login::{Credential, Mechanism};
 use timberline_proto::v1::{ScramCredential, ScramMechanism};
 use timberline_state::access::{Access, Creation};
@@ -61,9 +60,6 @@ fn credential_of(stored: &ScramCredential) -> Option<Credential> {
         server_key: stored.server_key.to_vec(),
     })
 }
-
-/// The latest login of a connection whose calls each carry the password.
-pub(crate) type ConnectionLogin = Arc<ArcSwapOption<PasswordLogin>>;
 
 #[cfg(test)]
 mod tests {

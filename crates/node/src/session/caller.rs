@@ -12,8 +12,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::access::{Source, User, Validity};
 use crate::base::activity::ClientKey;
 use crate::base::addresses::as_reached;
+use crate::base::connection_login::ConnectionLogin;
 use crate::base::listen::Origin;
-use crate::base::password_login::ConnectionLogin;
 
 /// Maximum concurrent disk reads of one stream or connection.
 const DISK_READS_MAX: usize = 4;
@@ -37,8 +37,8 @@ pub struct Caller {
     certificate_user: OnceLock<Arc<User>>,
     /// The authenticated user. Reauthentication cannot change the name.
     pub(super) login: ArcSwapOption<User>,
-    /// Set for gRPC, whose connections outlast a change of the password that each call repeats.
-    pub(super) connection_login: Option<ConnectionLogin>,
+    /// Set for gRPC, whose calls each repeat the credentials.
+    pub(super) connection_login: Option<Arc<ConnectionLogin>>,
     /// Whether a broker is acting on its own behalf, with all permissions.
     pub(super) is_broker: bool,
     pub(super) disk_reads: Semaphore,

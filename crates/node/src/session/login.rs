@@ -9,6 +9,7 @@ use timberline_proto::error::ApiError;
 use super::{Session, blocking};
 use crate::access::{Entry, LOGIN, User, Validity, unauthenticated};
 use crate::base::clock;
+use crate::base::connection_login::TokenLogin;
 use crate::base::password_login::PasswordLogin;
 
 /// Delay after a failed authentication, to slow down guessing.
@@ -66,7 +67,9 @@ impl Session {
         }
         let (acls, connection) = (self.node.metadata.acls(), &self.caller.connection_login);
         let current = PasswordLogin::of(acls.access(), user, None);
-        let earlier = connection.as_ref().and_then(|login| login.load_full());
+        let earlier = connection
+            .as_ref()
+            .and_then(|login| login.password.load_full());
         let earlier = earlier.filter(|login| login.user == user && login.is_valid(acls.access()));
         let mut candidates = Vec::from_iter(current.into_iter().chain(earlier));
         candidates.dedup_by(|one, other| one.credential == other.credential);
@@ -75,7 +78,7 @@ impl Session {
             return Err(self.reject_after_delay(user, &reason, required).await);
         };
         if let Some(connection) = connection {
-            connection.store(Some(Arc::clone(&login)));
+            connection.password.store(Some(Arc::clone(&login)));
         }
         self.set_user(user, Validity::WhileUserExists(login))
     }
@@ -167,7 +170,11 @@ impl Session {
             Ok(bearer) => {
                 // Allow the same clock skew as the token check.
                 let until_ms = (bearer.until_s + LEEWAY_S).saturating_mul(1000);
-                self.set_user(&bearer.user, Validity::Until(until_ms))?;
+                let login = match &self.caller.connection_login {
+                    Some(connection) => connection.with_token(&bearer.user, until_ms),
+                    None => TokenLogin::new(&bearer.user, until_ms),
+                };
+                self.set_user(&bearer.user, Validity::UntilExpiry(login))?;
                 Ok((bearer.until_s.saturating_mul(1000) - clock::now_ms()).max(1))
             }
             Err(reason) => Err(self

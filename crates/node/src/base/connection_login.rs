@@ -1,0 +1,74 @@
+//! What a gRPC connection remembers of the credentials that each of its calls carries.
+//!
+//! A call is never authenticated by an earlier one: it must present valid credentials itself.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use arc_swap::ArcSwapOption;
+
+use super::password_login::PasswordLogin;
+
+/// The latest logins of a connection.
+#[derive(Debug, Default)]
+pub(crate) struct ConnectionLogin {
+    /// Lets the connection keep using this password after the user has changed it.
+    pub(crate) password: ArcSwapOption<PasswordLogin>,
+    token: ArcSwapOption<TokenLogin>,
+}
+
+/// A login with a token, which newer tokens of the same user can extend.
+#[derive(Debug)]
+pub(crate) struct TokenLogin {
+    user: String,
+    /// In milliseconds since the Unix epoch.
+    until_ms: AtomicI64,
+}
+
+impl TokenLogin {
+    pub(crate) fn new(user: &str, until_ms: i64) -> Arc<TokenLogin> {
+        Arc::new(TokenLogin {
+            user: user.to_owned(),
+            until_ms: AtomicI64::new(until_ms),
+        })
+    }
+
+    pub(crate) fn is_valid(&self, now_ms: i64) -> bool {
+        now_ms < self.until_ms.load(Ordering::Relaxed)
+    }
+}
+
+impl ConnectionLogin {
+    /// Returns the login for a call with a verified token. The user's open streams on this connection
+    /// share it, because a stream can present a token only when it starts.
+    pub(crate) fn with_token(&self, user: &str, until_ms: i64) -> Arc<TokenLogin> {
+        let mut login = TokenLogin::new(user, until_ms);
+        self.token.rcu(|latest| {
+            if let Some(latest) = latest.as_ref().filter(|latest| latest.user == user) {
+                latest.until_ms.fetch_max(until_ms, Ordering::Relaxed);
+                login = Arc::clone(latest);
+            }
+            Some(Arc::clone(&login))
+        });
+        login
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_token_of_the_same_user_and_connection_extends_a_login() {
+        let connection = ConnectionLogin::default();
+        let stream = connection.with_token("ann", 10);
+        assert!(stream.is_valid(9) && !stream.is_valid(10));
+        connection.with_token("ann", 20);
+        connection.with_token("ann", 15);
+        assert!(stream.is_valid(19));
+        ConnectionLogin::default().with_token("ann", 30);
+        assert!(!connection.with_token("bob", 5).is_valid(5));
+        connection.with_token("bob", 30);
+        assert!(!stream.is_valid(20));
+    }
+}
