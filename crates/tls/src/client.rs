@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustls::client::WantsClientCert;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, ConfigBuilder, RootCertStore, StreamOwned};
@@ -14,9 +15,58 @@ use crate::explain::explained;
 use crate::{Error, Outgoing, files, provider};
 
 /// A client's TLS configuration. Cloning is cheap.
+///
+/// Each new connection uses the current content of the files. While they are missing or invalid, as
+/// during a renewal, it uses the last valid content.
 #[derive(Clone)]
 pub struct ClientTls {
+    source: Source,
+}
+
+#[derive(Clone)]
+enum Source {
+    Fixed(Arc<ClientConfig>),
+    Files(Arc<(Paths, Mutex<Loaded>)>),
+}
+
+struct Paths {
+    ca: Option<PathBuf>,
+    /// The certificate and its key.
+    certificate: Option<(PathBuf, PathBuf)>,
+}
+
+struct Loaded {
     config: Arc<ClientConfig>,
+    /// The state of the files at the last attempt to load them.
+    stamps: Vec<files::Stamp>,
+}
+
+impl Paths {
+    fn stamps(&self) -> Vec<files::Stamp> {
+        let pair = self
+            .certificate
+            .iter()
+            .flat_map(|(chain, key)| [chain, key]);
+        let all = self.ca.iter().chain(pair);
+        all.map(|file| files::stamp(file)).collect()
+    }
+
+    fn load(&self) -> Result<Arc<ClientConfig>, Error> {
+        let builder = ClientTls::trusting(files::roots(self.ca.as_ref())?)?;
+        let config = match &self.certificate {
+            None => builder.with_no_client_auth(),
+            Some((chain, key)) => builder
+                .with_client_auth_cert(files::certificates(chain)?, files::key(key)?)
+                .map_err(|error| Error::Unusable(format!("{}: {error}", chain.display())))?,
+        };
+        Ok(with_protocol(config, b"h2"))
+    }
+}
+
+/// Sets the protocol to negotiate with ALPN.
+fn with_protocol(mut config: ClientConfig, protocol: &[u8]) -> Arc<ClientConfig> {
+    config.alpn_protocols = vec![protocol.to_vec()];
+    Arc::new(config)
 }
 
 impl std::fmt::Debug for ClientTls {
@@ -32,15 +82,33 @@ impl ClientTls {
     /// # Errors
     /// [`Error`].
     pub fn new(ca: Option<&Path>, certificate: Option<(&Path, &Path)>) -> Result<ClientTls, Error> {
-        let roots = files::roots(ca.map(PathBuf::from).as_ref())?;
-        let builder = ClientTls::trusting(roots)?;
-        let config = match certificate {
-            None => builder.with_no_client_auth(),
-            Some((chain, key)) => builder
-                .with_client_auth_cert(files::certificates(chain)?, files::key(key)?)
-                .map_err(|error| Error::Unusable(format!("{}: {error}", chain.display())))?,
+        let paths = Paths {
+            ca: ca.map(PathBuf::from),
+            certificate: certificate.map(|(chain, key)| (chain.into(), key.into())),
         };
-        Ok(ClientTls::of(config))
+        // A change while the files are read must cause another load.
+        let stamps = paths.stamps();
+        let config = paths.load()?;
+        let loaded = Mutex::new(Loaded { config, stamps });
+        let source = Source::Files(Arc::new((paths, loaded)));
+        Ok(ClientTls { source })
+    }
+
+    /// The configuration for a new connection.
+    fn config(&self) -> Arc<ClientConfig> {
+        let (paths, mut loaded) = match &self.source {
+            Source::Fixed(config) => return Arc::clone(config),
+            Source::Files(files) => (&files.0, files.1.lock()),
+        };
+        let stamps = paths.stamps();
+        if stamps != loaded.stamps {
+            loaded.stamps = stamps;
+            match paths.load() {
+                Ok(config) => loaded.config = config,
+                Err(error) => tracing::warn!(%error, "keeping the previous TLS certificates"),
+            }
+        }
+        Arc::clone(&loaded.config)
     }
 
     pub(crate) fn trusting(
@@ -53,19 +121,15 @@ impl ClientTls {
     }
 
     /// Configures ALPN for HTTP/2.
-    pub(crate) fn of(mut config: ClientConfig) -> ClientTls {
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        ClientTls {
-            config: Arc::new(config),
-        }
+    pub(crate) fn of(config: ClientConfig) -> ClientTls {
+        let source = Source::Fixed(with_protocol(config, b"h2"));
+        ClientTls { source }
     }
 
     pub(crate) fn for_http1(&self) -> ClientTls {
-        let mut config = ClientConfig::clone(&self.config);
-        config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        ClientTls {
-            config: Arc::new(config),
-        }
+        let config = ClientConfig::clone(&self.config());
+        let source = Source::Fixed(with_protocol(config, b"http/1.1"));
+        ClientTls { source }
     }
 
     /// A blocking variant of [`ClientTls::shake_hands`] for one HTTP/1.1 request. The first write
@@ -78,7 +142,7 @@ impl ClientTls {
         address: &str,
         stream: std::net::TcpStream,
     ) -> io::Result<StreamOwned<ClientConnection, std::net::TcpStream>> {
-        let connection = ClientConnection::new(self.for_http1().config, name_of(address)?);
+        let connection = ClientConnection::new(self.for_http1().config(), name_of(address)?);
         let connection = connection.map_err(io::Error::other)?;
         Ok(StreamOwned::new(connection, stream))
     }
@@ -92,7 +156,7 @@ impl ClientTls {
         address: &str,
         stream: S,
     ) -> io::Result<Outgoing<S>> {
-        let connector = TlsConnector::from(Arc::clone(&self.config));
+        let connector = TlsConnector::from(self.config());
         let shaken = connector.connect(name_of(address)?, stream);
         match shaken.await {
             Ok(stream) => Ok(Outgoing::Tls(Box::new(stream))),
