@@ -33,6 +33,16 @@ pub struct Client {
     isolation: Isolation,
 }
 
+impl std::fmt::Debug for Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Client")
+            .field("bootstrap", &self.options().bootstrap)
+            .field("client_id", &self.options().client_id)
+            .field("login", &self.options().login)
+            .finish_non_exhaustive()
+    }
+}
+
 struct Inner {
     options: ClientOptions,
     cache: MetadataCache,

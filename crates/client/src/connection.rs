@@ -6,6 +6,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
 use hyper::body::Incoming;
@@ -26,12 +27,15 @@ use timberline_proto::v1::tier_service_client::TierServiceClient;
 use timberline_proto::v1::transaction_service_client::TransactionServiceClient;
 use timberline_proto::{pieces, v1};
 use timberline_tls::{Outgoing, dial};
+use tokio::task::JoinSet;
 use tokio_stream::Stream;
 use tonic::body::Body;
 
 use crate::error::{Error, Result};
 use crate::keepalive::{self, CountingSocket, KeepaliveTimer, ProgressMonitor, Traffic};
-use crate::options::{ClientOptions, Login};
+use crate::login::Login;
+use crate::login::tokens::{Lifetime, Tokens};
+use crate::options::ClientOptions;
 use crate::rejection::{Rejection, RejectionDetector};
 
 /// The largest HTTP/2 frame accepted. It is large so that fetched data is not split into 16 KiB
@@ -45,7 +49,7 @@ const FETCH: &str = "/timberline.v1.ConsumerService/Fetch";
 pub(crate) const PROTOCOL_VERSION: i32 = 1;
 
 /// A connection, shared by its clones. It closes when the last clone and the last stream are
-/// dropped.
+/// dropped. The owner of a stream keeps a clone, because only then is its token renewed.
 #[derive(Clone)]
 pub(crate) struct Connection {
     requests: http2::SendRequest<Body>,
@@ -54,8 +58,10 @@ pub(crate) struct Connection {
     max_message_bytes: usize,
     traffic: Arc<Traffic>,
     rejection: Rejection,
-    /// The `authorization` header sent with every request.
-    authorization: Option<http::HeaderValue>,
+    /// The credentials sent with every request.
+    login: Option<Arc<Login>>,
+    /// The task that renews the token. Dropping the set ends it.
+    _renewal: Option<Arc<JoinSet<()>>>,
     /// The `user-agent` header, which identifies the client in broker logs.
     user_agent: Option<http::HeaderValue>,
 }
@@ -70,6 +76,10 @@ impl Connection {
         let origin: http::Uri = format!("http://{address}")
             .parse()
             .map_err(|error| failed(format!("the address is not HOST:PORT: {error}")))?;
+        let token = match options.login.as_ref().and_then(Login::tokens) {
+            Some(tokens) => Some((Arc::clone(tokens), tokens.usable().await?)),
+            None => None,
+        };
         let connect = async {
             let socket = dial(address).await.map_err(|e| failed(e.to_string()))?;
             socket
@@ -115,16 +125,36 @@ impl Connection {
                 tracing::debug!(%error, "connection ended");
             }
         });
-        Ok(Connection {
+        let mut connection = Connection {
             requests,
             address: address.into(),
             origin,
             max_message_bytes: options.max_message_bytes,
             traffic,
             rejection,
-            authorization: options.login.as_ref().and_then(Login::header),
+            login: options.login.clone().map(Arc::new),
+            _renewal: None,
             user_agent: http::HeaderValue::try_from(user_agent(options)).ok(),
-        })
+        };
+        if let Some((tokens, first)) = token {
+            let mut renewal = JoinSet::new();
+            renewal.spawn(connection.clone().renew_login(tokens, first));
+            connection._renewal = Some(Arc::new(renewal));
+        }
+        Ok(connection)
+    }
+
+    /// A call with a newer token extends the login of the connection's open streams.
+    async fn renew_login(self, tokens: Arc<Tokens>, first: Lifetime) {
+        let present = || async {
+            let request = v1::GetMetadataRequest {
+                no_topics: true,
+                ..Default::default()
+            };
+            self.metadata().get_metadata(request).await.is_ok()
+        };
+        tokens.keep_valid(first, present).await;
+        self.traffic.is_expired.store(true, Ordering::Relaxed);
     }
 
     /// Returns a monitor for the connection's traffic.
@@ -143,7 +173,7 @@ impl Connection {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.requests.is_closed()
+        self.requests.is_closed() || self.traffic.is_expired.load(Ordering::Relaxed)
     }
 
     pub(crate) fn producer(&self) -> ProducerServiceClient<Connection> {
@@ -247,8 +277,8 @@ impl tower_service::Service<http::Request<Body>> for Connection {
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         let headers = request.headers_mut();
-        if let Some(login) = &self.authorization {
-            headers.insert(http::header::AUTHORIZATION, login.clone());
+        if let Some(login) = self.login.as_deref().and_then(Login::header) {
+            headers.insert(http::header::AUTHORIZATION, login);
         }
         if let Some(software) = &self.user_agent {
             headers.insert(http::header::USER_AGENT, software.clone());

@@ -8,6 +8,8 @@ use timberline_tls::TLS_FAILED;
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
 /// Why an operation failed. Cheap enough to clone: all records of a failed batch get the same
 /// error.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -204,6 +206,14 @@ pub enum Error {
         message: String,
     },
 
+    /// The client has no valid token, because its [provider](crate::Login::token_provider) fails.
+    #[error("the token provider failed: {message}")]
+    #[non_exhaustive]
+    TokenUnavailable {
+        /// The cause.
+        message: String,
+    },
+
     /// The broker violated the protocol.
     #[error(
         "protocol violation by the broker: {message}. Check that client and broker have compatible versions"
@@ -280,6 +290,7 @@ impl Error {
             | Error::BufferFull
             | Error::TopicNotReady { .. }
             | Error::TooManyCommits { .. }
+            | Error::TokenUnavailable { .. }
             | Error::DeliveryTimeout { .. } => true,
             _ => false,
         }
@@ -371,6 +382,18 @@ impl From<ApiError> for Error {
     fn from(error: ApiError) -> Error {
         Error::Api(Box::new(error))
     }
+}
+
+/// An application's error with its causes, on one line.
+pub(crate) fn describe(error: &(dyn std::error::Error + 'static)) -> String {
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |cause| cause.source()) {
+        let cause = cause.to_string();
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
 }
 
 fn explained(error: &ApiError) -> String {

@@ -9,7 +9,7 @@ use std::future::Future;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
@@ -52,6 +52,8 @@ pub(crate) struct Traffic {
     in_transit_until: AtomicU64,
     /// The local and remote addresses, for lookups in the kernel's TCP table.
     endpoints: Option<(SocketAddr, SocketAddr)>,
+    /// Makes reading fail, which ends the connection and its streams by the next PING.
+    pub(crate) is_expired: AtomicBool,
 }
 
 impl Traffic {
@@ -62,6 +64,7 @@ impl Traffic {
             began: Instant::now(),
             in_transit_until: AtomicU64::new(0),
             endpoints: ends,
+            is_expired: AtomicBool::new(false),
         }
     }
 
@@ -159,6 +162,10 @@ impl AsyncRead for CountingSocket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        if this.traffic.is_expired.load(Ordering::Relaxed) {
+            let reason = "the client's token has expired without a renewal";
+            return Poll::Ready(Err(io::Error::other(reason)));
+        }
         let before = buffer.filled().len();
         let result = Pin::new(&mut this.socket).poll_read(context, buffer);
         let bytes = buffer.filled().len() - before;

@@ -42,6 +42,7 @@ mod error;
 mod group;
 mod ids;
 mod keepalive;
+mod login;
 mod metadata;
 mod operations;
 mod options;
@@ -104,14 +105,13 @@ pub use group::{
     AssignedPartition, Assignor, Committer, GroupConsumer, GroupOptions, ListenerFuture,
     MemberState, OffsetCommit, PendingCommit, RebalanceListener, Revocation, TopicPartition,
 };
+pub use login::Login;
 pub use operations::{
     BalancePlan, BrokerState, CanStop, CopyEstimate, CriticalRack, DiskEstimate, ForcedRecovery,
     FragileRack, LeaderMove, Operation, OperationKind, OperationState, PartitionAtRisk,
     Reassignment, ReplicaMove, SurvivingReplica,
 };
-pub use options::{
-    ClientOptions, Codec, ConsumerOptions, Isolation, Login, OffsetReset, ProducerOptions,
-};
+pub use options::{ClientOptions, Codec, ConsumerOptions, Isolation, OffsetReset, ProducerOptions};
 pub use producer::{
     BatchInfo, Delivery, Observer, Partitioner, Partitioning, Producer, ProducerObserver,
     ProducerRecord, RecordMetadata, TraceSource, TrySendError,

@@ -4,12 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 pub use timberline_record::Codec;
 use timberline_tls::ClientTls;
 
 use crate::error::{Error, Result};
+use crate::login::Login;
 use crate::producer::{Observer, Partitioning, TraceSource};
 
 /// Defines a builder method per option.
@@ -68,57 +67,6 @@ pub struct ClientOptions {
     pub tls: Option<ClientTls>,
     /// Credentials for brokers that require authentication. Requires TLS. Default: none.
     pub login: Option<Login>,
-}
-
-/// Credentials: a username and password, or a token.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Login {
-    /// The username; empty for token authentication.
-    user: String,
-    /// The password, or the token.
-    secret: String,
-}
-
-impl std::fmt::Debug for Login {
-    /// Omits the secret.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Login({})", self.user)
-    }
-}
-
-impl Login {
-    /// Creates credentials from a username and password.
-    pub fn new(user: impl Into<String>, password: impl Into<String>) -> Login {
-        Login {
-            user: user.into(),
-            secret: password.into(),
-        }
-    }
-
-    /// Creates credentials from a token signed by an issuer that the brokers trust. The token is
-    /// not refreshed: create a new client before it expires.
-    pub fn token(token: impl Into<String>) -> Login {
-        Login {
-            user: String::new(),
-            // A token that was read from a file often ends with a newline.
-            secret: token.into().trim().to_owned(),
-        }
-    }
-
-    /// Returns the `authorization` header value (RFC 7617), for making your own requests over TLS.
-    pub fn authorization(&self) -> String {
-        if self.user.is_empty() {
-            return format!("Bearer {}", self.secret);
-        }
-        let pair = STANDARD.encode(format!("{}:{}", self.user, self.secret));
-        format!("Basic {pair}")
-    }
-
-    pub(crate) fn header(&self) -> Option<http::HeaderValue> {
-        let mut value = http::HeaderValue::try_from(self.authorization()).ok()?;
-        value.set_sensitive(true);
-        Some(value)
-    }
 }
 
 impl Default for ClientOptions {
@@ -192,7 +140,7 @@ impl ClientOptions {
         ensure(
             self.login.is_none() || self.tls.is_some(),
             "login",
-            "a password is sent over TLS only: set tls",
+            "a password or token is sent over TLS only: set tls",
         )?;
         ensure(
             !self.request_timeout.is_zero(),

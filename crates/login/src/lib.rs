@@ -18,4 +18,4 @@ pub use cache::PasswordCache;
 pub use credential::{Credential, ITERATIONS, ITERATIONS_MAX, Mechanism};
 pub use exchange::{Challenge, ClientFirst, ScramError};
 pub use prover::ScramClient;
-pub use token::{BadToken, Bearer, Expected, LEEWAY_S, TokenKeys};
+pub use token::{BadToken, Bearer, Expected, LEEWAY_S, TokenKeys, claimed_expiry_s};

@@ -124,6 +124,17 @@ pub struct Bearer {
     pub until_s: i64,
 }
 
+/// The time at which a token claims to expire, in seconds since the Unix epoch. The token is not
+/// verified, so this serves only its holder.
+pub fn claimed_expiry_s(token: &str) -> Option<i64> {
+    let [_, claims, _] = Vec::from_iter(token.split('.'))[..] else {
+        return None;
+    };
+    let claims: serde_json::Value =
+        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()?;
+    Some(claims.get("exp")?.as_f64()? as i64)
+}
+
 fn algorithm_name(token: &str) -> Option<String> {
     let header = URL_SAFE_NO_PAD.decode(token.split('.').next()?).ok()?;
     let header: serde_json::Value = serde_json::from_slice(&header).ok()?;

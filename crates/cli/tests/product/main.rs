@@ -40,6 +40,7 @@ mod ports;
 mod produce;
 mod profile;
 mod queue;
+mod renewals;
 mod results;
 mod seccomp;
 mod server;

@@ -153,6 +153,7 @@ struct Stream {
     /// At most one message is sent for each response, and a few others.
     requests: mpsc::UnboundedSender<v1::ConsumeRequest>,
     responses: tonic::Streaming<v1::ConsumeResponse>,
+    _connection: Connection,
 }
 
 impl Stream {
@@ -165,10 +166,9 @@ impl Stream {
             worker_id: shared.id.clone(),
         }));
         let _ = requests.send(v1::ConsumeRequest { kind });
-        let mut service = Connection::open(address, shared.client.options())
-            .await?
-            .queue();
-        let opened = service
+        let connection = Connection::open(address, shared.client.options()).await?;
+        let opened = connection
+            .queue()
             .consume(UnboundedReceiverStream::new(outgoing))
             .await;
         let mut stream = Stream {
@@ -177,6 +177,7 @@ impl Stream {
             responses: opened
                 .map_err(|status| Error::from_status(address, &status))?
                 .into_inner(),
+            _connection: connection,
         };
         stream.response().await?;
         Ok(stream)
