@@ -1,4 +1,5 @@
-//! Changing and inspecting topics and their configuration.
+//! The [`Admin`] client, which manages topics, groups, brokers and users, and the types of its requests and
+//! results. They can also be imported from the crate's root.
 
 pub(crate) mod access;
 pub(crate) mod backup;
@@ -33,17 +34,56 @@ use crate::consumer::Position;
 use crate::error::{Error, Result, check_result_count, is_retriable};
 use crate::ids::{TopicId, by_name};
 use crate::options::Isolation;
-use crate::types::{
-    CompactionStatus, ConfigChange, ConfigEntry, NewTopic, OffsetInfo, PartitionState, TierStatus,
-    TopicDescription, TopicInfo, TrimOutcome,
+
+pub use crate::operations::{
+    BalancePlan, BrokerState, CanStop, CopyEstimate, CriticalRack, DiskEstimate, ForcedRecovery,
+    FragileRack, LeaderMove, Operation, OperationKind, OperationState, PartitionAtRisk,
+    Reassignment, ReplicaMove, SurvivingReplica,
 };
+pub use crate::types::{
+    BrokerInfo, BrokerStatus, ClusterInfo, ClusterStatus, CompactionStatus, ConfigChange,
+    ConfigEntry, ConfigSource, NewTopic, OffsetInfo, OffsetRange, PartitionInfo, PartitionState,
+    TierStatus, TopicDescription, TopicInfo, TrimOutcome,
+};
+pub use access::{AccessDecision, Acl, AclOperation, AclResource, Quota, UsageLimits};
+pub use backup::{
+    BACKUP_LEVEL, BackupDamage, BackupReport, RestorePoint, RestorePoints, VERIFIED_BACKUP_LEVEL,
+};
+pub use delays::{DELIVER_AT_HEADER, DelayPartition, DelayStatus, DelayTopic, ScheduledRecord};
+pub use explain::{AffectedPartition, GroupExplanation, GroupFinding};
+pub use groups::types::{
+    CommittedOffset, Coordinator, GroupDescription, GroupList, GroupMember, GroupPartition,
+    GroupRepair, GroupState, GroupSummary, OffsetOutcome, ResetOutcome, ResetTarget, ResetTo,
+    TopicSelection,
+};
+pub use health::{
+    ClusterHealth, CopyProgress, HealthProblem, RepairOutlook, TaskState, TaskStatus,
+};
+pub use logs::COMPACTION_LEVEL;
+pub use procedures::{NewQueue, QueueSettings, QueueSetup, TopicChange, TopicPreview};
+pub use queue_records::{RecordAction, RecordFilter, RecordState, UnfinishedRecord};
+pub use queues::{
+    DEAD_LETTER_TOPIC, QUEUE_OPERATIONS_LEVEL, QUEUES_LEVEL, QueueDescription, QueueList,
+    QueueMember, QueuePartition, QueueSummary,
+};
+pub use redrive::{DeadLetter, MissingOriginal, Redrive, RedriveOptions};
+pub use registry::{REGISTRY_LEVEL, RegistryResponse, RegistryRole, RegistryStatus};
+pub use restore::{
+    ClusterRestore, PlannedTopic, PointChoice, Restore, RestorePlan, RestoreRequest, RestoreStatus,
+    Rollback, SavedPosition, SavedPositions, TopicRestore,
+};
+pub use tier::{
+    AdoptedStore, BrokerStoreReport, STORE_LEVEL, StoreCheck, StoreReport, TIER_LEVEL, TierDamage,
+    TierReport,
+};
+pub use transactions::{TransactionList, TransactionPhase, TransactionSummary};
 
 /// Manages topics, configuration and offsets. Clones share state.
 ///
 /// Connection failures and retriable errors are retried until the request timeout. Changes carry a
 /// request ID, so retries are idempotent. All methods are cancel-safe, but a cancelled change may
 /// or may not be applied.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Admin {
     pub(crate) client: Client,
 }

@@ -5,6 +5,10 @@ use std::time::Duration;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_tls::TLS_FAILED;
 
+mod handler;
+
+pub use handler::HandlerError;
+
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -214,6 +218,52 @@ pub enum Error {
         message: String,
     },
 
+    /// The handler of [`Client::process`](crate::Client::process) has failed in its last attempt at a
+    /// record. The record is not committed.
+    #[error(
+        "the handler failed at offset {offset} of {topic}/{partition}, in attempt {attempts}: {error}"
+    )]
+    #[non_exhaustive]
+    HandlerFailed {
+        /// The topic.
+        topic: String,
+        /// The partition.
+        partition: i32,
+        /// The record's offset.
+        offset: i64,
+        /// The number of attempts.
+        attempts: u32,
+        /// The error of the last attempt.
+        error: HandlerError,
+    },
+
+    /// A failed record could not be written to the dead-letter topic. The record is not committed.
+    #[error(
+        "offset {offset} of {topic}/{partition} could not be written to the dead-letter topic: {cause}"
+    )]
+    #[non_exhaustive]
+    DeadLetterFailed {
+        /// The original's topic.
+        topic: String,
+        /// The original's partition.
+        partition: i32,
+        /// The original's offset.
+        offset: i64,
+        /// The producer's error.
+        cause: Box<Error>,
+    },
+
+    /// Handlers were cancelled during the shutdown of [`Client::process`](crate::Client::process).
+    /// Their records are not committed.
+    #[error(
+        "the shutdown cancelled {count} running handler(s), whose records will be delivered again; `drain_timeout` sets how long it waits"
+    )]
+    #[non_exhaustive]
+    HandlersUnfinished {
+        /// The number of handlers.
+        count: usize,
+    },
+
     /// The broker violated the protocol.
     #[error(
         "protocol violation by the broker: {message}. Check that client and broker have compatible versions"
@@ -394,6 +444,13 @@ pub(crate) fn describe(error: &(dyn std::error::Error + 'static)) -> String {
         }
     }
     text
+}
+
+/// The message of a caught panic.
+pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    let text = text.or(panic.downcast_ref::<&str>().copied());
+    format!("it panicked: {}", text.unwrap_or("no message"))
 }
 
 fn explained(error: &ApiError) -> String {

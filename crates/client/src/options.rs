@@ -7,6 +7,7 @@ use std::time::Duration;
 pub use timberline_record::Codec;
 use timberline_tls::ClientTls;
 
+use crate::consumer::observer::{ConsumerObserver, OptionalObserver};
 use crate::error::{Error, Result};
 use crate::login::Login;
 use crate::producer::{Observer, Partitioning, TraceSource};
@@ -365,6 +366,7 @@ pub struct ConsumerOptions {
     /// Also return the records that a topic's `delivery.delay.ms` still withholds, for tools that
     /// inspect or compare logs. Older brokers ignore this option. Default false.
     pub include_withheld: bool,
+    pub(crate) observer: OptionalObserver,
 }
 
 impl Default for ConsumerOptions {
@@ -377,6 +379,7 @@ impl Default for ConsumerOptions {
             verify_crc: true,
             max_decompressed_bytes: 128 << 20,
             include_withheld: false,
+            observer: OptionalObserver::default(),
         }
     }
 }
@@ -390,6 +393,13 @@ impl ConsumerOptions {
         verify_crc: bool,
         max_decompressed_bytes: usize,
         include_withheld: bool,
+    }
+
+    /// Reports the consumer's events to `observer`, for example to collect metrics.
+    #[must_use]
+    pub fn observer(mut self, observer: Arc<dyn ConsumerObserver>) -> Self {
+        self.observer = OptionalObserver(Some(observer));
+        self
     }
 
     pub(crate) fn check(&self) -> Result<()> {

@@ -75,6 +75,14 @@ pub struct TransactionalProducer {
     outcome_unknown: bool,
 }
 
+impl std::fmt::Debug for TransactionalProducer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TransactionalProducer")
+            .field("id", &self.id)
+            .finish_non_exhaustive()
+    }
+}
+
 impl Client {
     /// Creates a transactional producer. Use the same `id` across application restarts: the
     /// previous producer with that ID is fenced and its open transaction is aborted.
@@ -219,6 +227,7 @@ async fn end(client: &Client, id: &str, epoch: Epoch, commits: bool) -> Result<E
 }
 
 /// An open transaction. Dropping it aborts it.
+#[derive(Debug)]
 pub struct Transaction<'a> {
     producer: &'a mut TransactionalProducer,
 }

@@ -9,6 +9,7 @@ mod broker;
 mod cluster;
 mod compaction;
 mod groups;
+mod handlers;
 mod process;
 mod protocols;
 mod scrape;
@@ -116,6 +117,12 @@ enum Benchmark {
         #[arg(long, default_value_t = 10)]
         members: usize,
     },
+    /// Measure the client's concurrent handlers: their rate, and the memory while one never returns.
+    Handlers {
+        /// Number of 1 KiB records.
+        #[arg(long, default_value_t = 200_000)]
+        records: u64,
+    },
     /// Measure speed, memory and disk use of unthrottled compaction of one partition.
     Compaction(compaction::Load),
     /// Measure the effect of compaction at the default rate on producer latency.
@@ -155,6 +162,7 @@ fn main() -> anyhow::Result<()> {
             partitions,
             scrapes,
         } => scrape::scrape(partitions, scrapes),
+        Benchmark::Handlers { records } => handlers::handlers(records, args.rounds),
         Benchmark::Groups { groups, members } => groups::groups(groups, members),
     }
 }

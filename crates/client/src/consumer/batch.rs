@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use timberline_record::{Batch, Header, Limits, Record, Records, TraceParent};
 
 use crate::error::{Error, Result};
@@ -32,6 +32,65 @@ pub struct ConsumedRecord {
 }
 
 impl ConsumedRecord {
+    /// A record without key, value and headers, for tests of code that takes records.
+    pub fn new(topic: impl Into<Arc<str>>, partition: i32, offset: i64) -> ConsumedRecord {
+        ConsumedRecord {
+            topic: topic.into(),
+            topic_id: TopicId::default(),
+            partition,
+            offset,
+            timestamp_ms: 0,
+            key: None,
+            value: None,
+            headers: Vec::new(),
+        }
+    }
+
+    /// Sets the key.
+    #[must_use]
+    pub fn with_key(mut self, key: impl Into<Bytes>) -> Self {
+        self.key = Some(key.into());
+        self
+    }
+
+    /// Sets the value.
+    #[must_use]
+    pub fn with_value(mut self, value: impl Into<Bytes>) -> Self {
+        self.value = Some(value.into());
+        self
+    }
+
+    /// Appends a header.
+    #[must_use]
+    pub fn with_header_value(mut self, key: impl Into<String>, value: impl Into<Bytes>) -> Self {
+        self.headers.push((key.into(), Some(value.into())));
+        self
+    }
+
+    /// The value of the last header with this key. `None` if there is none, or its value is null.
+    pub fn header(&self, key: &str) -> Option<&[u8]> {
+        let (_, value) = self.headers.iter().rfind(|(name, _)| name == key)?;
+        value.as_deref()
+    }
+
+    /// The size of the key, the value and the headers' values.
+    pub(crate) fn data_bytes(&self) -> usize {
+        let headers = self.headers.iter().map(|(_, value)| value);
+        let all = headers.chain([&self.key, &self.value]);
+        all.flatten().map(Bytes::len).sum()
+    }
+
+    /// Copies the data out of the batch's memory.
+    pub(crate) fn detached(mut self) -> ConsumedRecord {
+        let mut copy = BytesMut::with_capacity(self.data_bytes());
+        let headers = self.headers.iter_mut().map(|(_, value)| value);
+        for data in headers.chain([&mut self.key, &mut self.value]).flatten() {
+            copy.extend_from_slice(data);
+            *data = copy.split().freeze();
+        }
+        self
+    }
+
     /// Parses the first `traceparent` header, if any.
     pub fn traceparent(&self) -> Option<TraceParent> {
         let mut headers = self.headers.iter();
@@ -39,7 +98,7 @@ impl ConsumedRecord {
         TraceParent::parse(value.as_deref()?)
     }
 
-    pub(crate) fn new(
+    pub(crate) fn decoded(
         topic: &Arc<str>,
         topic_id: [u8; 16],
         partition: i32,

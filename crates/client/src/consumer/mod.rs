@@ -7,9 +7,11 @@
 
 mod batch;
 pub(crate) mod driver;
+pub(crate) mod observer;
 pub(crate) mod reader;
 pub(crate) mod shared;
 mod stream;
+mod to_end;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,7 +27,9 @@ use reader::{PartitionStart, Reader, Slot};
 
 pub use batch::{BatchRecord, ConsumedRecord, RecordBatch};
 
+pub use observer::ConsumerObserver;
 pub use shared::Outage;
+pub use to_end::TopicReader;
 
 /// Where to read from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +58,14 @@ pub struct Consumer {
     reader: Reader,
     /// The deadline of the last unsuccessful wait for a leader.
     leader_deadline: Option<Instant>,
+}
+
+impl std::fmt::Debug for Consumer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Consumer")
+            .field("assignment", &self.assignment())
+            .finish_non_exhaustive()
+    }
 }
 
 impl Consumer {

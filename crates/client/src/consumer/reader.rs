@@ -17,6 +17,7 @@ use crate::consumer::driver::{Driver, UnknownTopicPolicy};
 use crate::consumer::shared::{Item, Outage, Progress, RequestedPartition, Shared};
 use crate::error::{Error, Result};
 use crate::options::ConsumerOptions;
+use crate::producer::observer::BatchInfo;
 
 /// A partition and its start position.
 #[derive(Clone, Debug)]
@@ -298,7 +299,7 @@ impl Reader {
                     *slot.has_uncommitted.get_mut() = true;
                     self.processing = Some(current.slot_index);
                     let record =
-                        ConsumedRecord::new(&slot.topic, slot.topic_id, slot.partition, record);
+                        ConsumedRecord::decoded(&slot.topic, slot.topic_id, slot.partition, record);
                     return Some(Ok(record));
                 }
                 Some(Err(error)) => {
@@ -394,6 +395,19 @@ impl Reader {
                         slot.mark_processed();
                         continue;
                     }
+                    self.options.observer.notify(|observer| {
+                        let info = BatchInfo {
+                            topic: &slot.topic,
+                            partition: slot.partition,
+                            records: match header.is_control() {
+                                true => 0,
+                                false => header.record_count as u32,
+                            },
+                            bytes: batch.bytes().len(),
+                        };
+                        let lag = slot.high_watermark().unwrap_or(0) - header.next_offset();
+                        observer.batch_received(&info, lag.max(0));
+                    });
                     let batch = RecordBatch {
                         topic: slot.topic.clone(),
                         partition: slot.partition,

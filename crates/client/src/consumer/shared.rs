@@ -30,6 +30,8 @@ pub(crate) struct Progress {
     pub(crate) high_watermark: AtomicI64,
     /// All records before this offset have been processed.
     pub(crate) processed: AtomicI64,
+    /// Auto-commit does not pass this offset, because its record is still in progress.
+    commit_limit: AtomicI64,
     /// Set by a seek, to allow the next commit to lower the offset.
     pub(crate) rewound: AtomicBool,
     /// The offset of a group member's last seek.
@@ -43,10 +45,26 @@ impl Default for Progress {
         Progress {
             high_watermark: AtomicI64::new(-1),
             processed: AtomicI64::new(-1),
+            commit_limit: AtomicI64::new(i64::MAX),
             rewound: AtomicBool::new(false),
             sought: AtomicI64::new(-1),
             is_unassigned: AtomicBool::new(false),
         }
+    }
+}
+
+impl Progress {
+    /// Must be called for a record before `processed` passes it.
+    pub(crate) fn limit_commits(&self, offset: Option<i64>) {
+        self.commit_limit
+            .store(offset.unwrap_or(i64::MAX), Ordering::Release);
+    }
+
+    /// The offset for auto-commit, or -1.
+    pub(crate) fn committable(&self) -> i64 {
+        // Read in this order, the limit is at least as recent as the processed offset.
+        let processed = self.processed.load(Ordering::Acquire);
+        processed.min(self.commit_limit.load(Ordering::Acquire))
     }
 }
 

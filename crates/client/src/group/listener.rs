@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::types::{AssignedPartition, TopicPartition};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, panic_message};
 use crate::group::rebalance::{RebalanceListener, Revocation};
 
 /// Timeout for the `assigned` and `lost` callbacks. `revoked` is bounded by the rebalance timeout.
@@ -174,9 +174,7 @@ async fn supervise(
     match result {
         Ok(Ok(())) => Ok(()),
         Ok(Err(panic)) => {
-            let text = panic.downcast_ref::<String>().map(String::as_str);
-            let text = text.or(panic.downcast_ref::<&str>().copied());
-            let message = format!("it panicked: {}", text.unwrap_or("no message"));
+            let message = panic_message(&*panic);
             tracing::error!(method, "the rebalance listener did not finish: {message}");
             Err(Unfinished::Panicked(Error::ListenerUnfinished {
                 method,

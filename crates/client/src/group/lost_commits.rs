@@ -98,9 +98,10 @@ impl LostCommits {
     pub(crate) fn first(&self) -> Option<&Error> {
         let mut failed = self.assigned.values().chain(self.moved.values());
         let failed = failed.find(|failed| !failed.read.is_set());
-        let uncommitted = self.unassigned.values().find(|entry| {
-            entry.progress.processed.load(Ordering::Acquire) > entry.committed.unwrap_or(0)
-        });
+        let uncommitted = self
+            .unassigned
+            .values()
+            .find(|entry| entry.progress.committable() > entry.committed.unwrap_or(0));
         (failed.map(|failed| &failed.error)).or(uncommitted.map(|entry| &entry.cause))
     }
 }

@@ -3,16 +3,18 @@
 //! - `core` is the membership state machine, tested by `simulation`, and `commits` and `lost_commits`
 //!   track pending and failed commits. They perform no I/O.
 //! - `driver` executes the state machine's actions using `stream`, `starts` and `listener`.
-//! - This module is the public API. Records come from the same reader as in
+//! - This module and `positions` are the public API. Records come from the same reader as in
 //!   [`Consumer`](crate::Consumer); the driver changes its assignment through `shared`.
 
 mod commits;
 mod committer;
+mod concurrent;
 pub(crate) mod core;
 mod driver;
 pub(crate) mod listener;
 mod lost_commits;
 pub(crate) mod options;
+mod positions;
 pub(crate) mod rebalance;
 pub(crate) mod shared;
 #[cfg(test)]
@@ -28,15 +30,13 @@ use std::sync::atomic::Ordering;
 
 use futures::Stream;
 use timberline_proto::error::Reason;
-use timberline_proto::v1;
 use tokio::sync::{oneshot, watch};
 
 use crate::client::Client;
 use crate::consumer::driver::UnknownTopicPolicy;
 use crate::consumer::reader::{PartitionStart, Reader, Slot};
-use crate::consumer::{ConsumedRecord, Outage, Position, RecordBatch, not_assigned};
+use crate::consumer::{ConsumedRecord, Outage, RecordBatch};
 use crate::error::{Error, Result};
-use crate::ids::by_id;
 use core::TopicIdPartition;
 use listener::ListenerHandle;
 use options::check_subscription;
@@ -88,9 +88,9 @@ pub struct MemberState {
 ///
 /// **Rebalancing.** Partitions that do not move are consumed without interruption. A revoked
 /// partition is released once the application polls again, the [`RebalanceListener`] returns and
-/// offsets are committed, or after three quarters of the rebalance timeout. An application that
-/// passes records to other tasks must disable auto-commit, commit only finished records, and wait
-/// for its tasks in the listener.
+/// offsets are committed, or after three quarters of the rebalance timeout. To handle records
+/// concurrently, use [`Client::process`]: auto-commit would commit those that other tasks have not
+/// finished.
 ///
 /// **Failures.** Coordinator and leader changes only add latency. A member disconnected for longer
 /// than its session timeout loses its partitions ([`RebalanceListener::lost`]) and rejoins
@@ -113,6 +113,15 @@ pub struct GroupConsumer {
     failures: VecDeque<Error>,
     ended: Option<Ended>,
     abandoned: Abandoned,
+}
+
+impl std::fmt::Debug for GroupConsumer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("GroupConsumer")
+            .field("group", &self.group)
+            .field("assignment", &self.assignment())
+            .finish_non_exhaustive()
+    }
 }
 
 struct Ended {
@@ -227,19 +236,19 @@ impl GroupConsumer {
 
     /// Returns an endless stream that calls [`recv`](Self::recv) for each item. Errors do not end
     /// the stream.
-    pub fn records(&mut self) -> impl Stream<Item = Result<ConsumedRecord>> + '_ {
-        futures::stream::unfold(self, |consumer| async move {
+    pub fn records(&mut self) -> impl Stream<Item = Result<ConsumedRecord>> + Unpin + '_ {
+        Box::pin(futures::stream::unfold(self, |consumer| async move {
             let next = consumer.recv().await;
             Some((next, consumer))
-        })
+        }))
     }
 
     /// Like [`records`](Self::records), but returns a stream of batches.
-    pub fn batches(&mut self) -> impl Stream<Item = Result<RecordBatch>> + '_ {
-        futures::stream::unfold(self, |consumer| async move {
+    pub fn batches(&mut self) -> impl Stream<Item = Result<RecordBatch>> + Unpin + '_ {
+        Box::pin(futures::stream::unfold(self, |consumer| async move {
             let next = consumer.recv_batch().await;
             Some((next, consumer))
-        })
+        }))
     }
 
     /// Records a poll and marks previously returned records as processed.
@@ -387,174 +396,6 @@ impl GroupConsumer {
             commit
         };
         slots.map(position).collect()
-    }
-
-    // Positions.
-
-    fn slots(&self) -> &[Slot] {
-        self.reader.as_ref().map_or(&[], Reader::slots)
-    }
-
-    fn slot(&self, topic: &str, partition: i32) -> Option<&Slot> {
-        self.reader.as_ref()?.slot(topic, partition)
-    }
-
-    /// Returns the partitions being consumed. Updated by [`recv`](Self::recv).
-    pub fn assignment(&self) -> Vec<TopicPartition> {
-        let name = |slot: &Slot| TopicPartition::new(slot.topic.clone(), slot.partition);
-        let mut all: Vec<TopicPartition> = self.slots().iter().map(name).collect();
-        all.sort();
-        all
-    }
-
-    /// Returns assigned partitions that are waiting for a start position from their leader or the
-    /// listener. Updated by [`recv`](Self::recv).
-    pub fn starting(&self) -> Vec<TopicPartition> {
-        let mut all: Vec<TopicPartition> = self.starting.values().cloned().collect();
-        all.sort();
-        all
-    }
-
-    /// Returns the next offset to consume. `None` if the partition is not assigned or its position
-    /// is unknown.
-    pub fn position(&self, topic: &str, partition: i32) -> Option<i64> {
-        Some(self.slot(topic, partition)?.position).filter(|&offset| offset >= 0)
-    }
-
-    /// Returns the last reported high watermark, or `None` before the first fetch response.
-    pub fn high_watermark(&self, topic: &str, partition: i32) -> Option<i64> {
-        self.slot(topic, partition)?.high_watermark()
-    }
-
-    /// Returns the last reported high watermark minus the position, or `None` if either is unknown.
-    pub fn lag(&self, topic: &str, partition: i32) -> Option<i64> {
-        self.slot(topic, partition)?.lag()
-    }
-
-    /// Moves to a new position, discards prefetched records and resumes the partition if paused.
-    /// The position is committed as usual, even if it is below the committed offset. After a seek
-    /// beyond the partition's end, `recv` returns [`Error::OffsetOutOfRange`] instead of starting
-    /// again at the first record.
-    ///
-    /// Cancel-safe: a cancelled call changes nothing.
-    ///
-    /// # Errors
-    /// [`Error::NotAssigned`], or a request fails.
-    pub async fn seek(&mut self, topic: &str, partition: i32, to: Position) -> Result<()> {
-        if let (Position::Offset(offset), Some(slot)) = (to, self.slot(topic, partition)) {
-            slot.progress.sought.store(offset, Ordering::Release);
-        }
-        self.move_to(topic, partition, to).await
-    }
-
-    async fn move_to(&mut self, topic: &str, partition: i32, to: Position) -> Result<()> {
-        let slot = self.slot(topic, partition);
-        let slot = slot.ok_or_else(|| not_assigned(topic, partition))?;
-        let (topic, topic_id) = (slot.topic.clone(), slot.topic_id);
-        let progress = slot.progress.clone();
-        let from = match to {
-            Position::Offset(_) => to,
-            _ => {
-                let timeout = self.client.options().request_timeout;
-                let by = by_id(topic_id);
-                let pending = self.client.offset_of(&topic, by, partition, to, timeout);
-                Position::Offset(pending.await?)
-            }
-        };
-        progress.rewound.store(true, Ordering::Release);
-        self.reader()?.begin([PartitionStart {
-            topic,
-            topic_id,
-            partition,
-            from,
-            progress,
-        }]);
-        Ok(())
-    }
-
-    /// Seeks all assigned partitions to their committed offsets, so that later records are
-    /// redelivered. Use it after aborting a transaction that included the offsets.
-    ///
-    /// Cancel-safe, but a cancelled call may have rewound some partitions.
-    ///
-    /// # Errors
-    /// `CONCURRENT_TRANSACTIONS` while an open transaction has offsets for these partitions, or a
-    /// request fails.
-    pub async fn rewind(&mut self) -> Result<()> {
-        self.abandoned = Abandoned::default();
-        let read: Vec<([u8; 16], Arc<str>, i32)> = self
-            .slots()
-            .iter()
-            .map(|slot| (slot.topic_id, slot.topic.clone(), slot.partition))
-            .collect();
-        let mut topics: BTreeMap<[u8; 16], Vec<i32>> = BTreeMap::new();
-        for (topic, _, partition) in &read {
-            topics.entry(*topic).or_default().push(*partition);
-        }
-        if topics.is_empty() {
-            return Ok(());
-        }
-        let topic = |(topic, partitions)| v1::FetchOffsetsTopic {
-            topic: Some(by_id(topic)),
-            partitions,
-        };
-        let request = v1::FetchOffsetsRequest {
-            group_id: self.group.clone(),
-            topics: topics.into_iter().map(topic).collect(),
-            settled: true,
-        };
-        let pending = self.client.call("FetchOffsets", |connection| {
-            let request = request.clone();
-            async move { connection.group().fetch_offsets(request).await }
-        });
-        let response = match pending.await {
-            // The group has never committed.
-            Err(error) if error.reason() == Some(Reason::UnknownGroup) => Default::default(),
-            response => response?,
-        };
-        for (id, topic, partition) in read {
-            let is_match = |entry: &&v1::CommittedOffset| {
-                entry.topic_id == id[..] && entry.partition == partition
-            };
-            let committed = response
-                .offsets
-                .iter()
-                .find(is_match)
-                .and_then(|entry| entry.offset);
-            let to = committed.map_or(Position::Earliest, Position::Offset);
-            self.move_to(&topic, partition, to).await?;
-        }
-        Ok(())
-    }
-
-    /// Pauses a partition until [`resume`](Self::resume) or until it is reassigned. Prefetched
-    /// records are discarded to free buffer space, and fetched again on resume.
-    ///
-    /// # Errors
-    /// [`Error::NotAssigned`].
-    pub fn pause(&mut self, topic: &str, partition: i32) -> Result<()> {
-        match self.reader()?.pause(topic, partition) {
-            true => Ok(()),
-            false => Err(not_assigned(topic, partition)),
-        }
-    }
-
-    /// Resumes a partition paused by [`pause`](Self::pause) or by an error. A partition without a
-    /// position needs [`seek`](Self::seek) instead.
-    ///
-    /// # Errors
-    /// [`Error::NotAssigned`].
-    pub fn resume(&mut self, topic: &str, partition: i32) -> Result<()> {
-        match self.reader()?.resume(topic, partition) {
-            true => Ok(()),
-            false => Err(not_assigned(topic, partition)),
-        }
-    }
-
-    /// Whether a partition is paused, by [`pause`](Self::pause) or by an error. `None` when it is
-    /// not assigned.
-    pub fn is_paused(&self, topic: &str, partition: i32) -> Option<bool> {
-        self.reader.as_ref()?.is_paused(topic, partition)
     }
 
     // Membership.

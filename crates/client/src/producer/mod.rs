@@ -15,7 +15,7 @@ mod delayed;
 mod delivery;
 mod driver;
 mod failures;
-mod observer;
+pub(crate) mod observer;
 mod partitioner;
 mod recipients;
 mod record;
@@ -45,6 +45,14 @@ use shared::Shared;
 pub struct Producer {
     handle: Arc<Handle>,
     sender: recipients::Sender,
+}
+
+impl std::fmt::Debug for Producer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Producer")
+            .field("buffered_bytes", &self.buffered_bytes())
+            .finish_non_exhaustive()
+    }
 }
 
 impl Clone for Producer {

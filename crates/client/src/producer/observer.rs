@@ -60,8 +60,8 @@ impl Observer {
 impl fmt::Debug for Observer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.0 {
-            Some(_) => "observer",
-            None => "nobody",
+            Some(_) => "Observer(Some(..))",
+            None => "Observer(None)",
         })
     }
 }

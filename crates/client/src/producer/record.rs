@@ -77,7 +77,13 @@ impl ProducerRecord {
         self
     }
 
-    /// Appends a header.
+    /// Appends a header with a value.
+    #[must_use]
+    pub fn with_header_value(self, key: impl Into<String>, value: impl Into<Bytes>) -> Self {
+        self.with_header(key, Some(value.into()))
+    }
+
+    /// Appends a header whose value may be null.
     #[must_use]
     pub fn with_header(mut self, key: impl Into<String>, value: Option<Bytes>) -> Self {
         self.headers.push((key.into(), value));

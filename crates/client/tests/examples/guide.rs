@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use timberline_client::{
-    Client, ConsumerOptions, Isolation, Position, ProducerOptions, ProducerRecord,
+    Client, ConsumedRecord, ConsumerOptions, GroupOptions, Isolation, Position, ProcessOptions,
+    ProducerOptions, ProducerRecord,
 };
 use timberline_test_support::until_true;
 
@@ -15,10 +16,9 @@ fn the_recipes_are_those_of_the_guide() {
     let guide = include_str!("../../README.md");
     for recipe in [
         include_str!("recipes/manual.rs"),
-        include_str!("recipes/batches.rs"),
-        include_str!("recipes/tasks.rs"),
+        include_str!("recipes/process.rs"),
         include_str!("recipes/transactions.rs"),
-        include_str!("recipes/partition.rs"),
+        include_str!("recipes/to_end.rs"),
     ] {
         assert!(guide.contains(recipe), "the guide lacks:\n{recipe}");
     }
@@ -89,13 +89,8 @@ async fn manual_commits_lose_no_record() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn concurrent_batches_lose_no_record() {
-    is_at_least_once("batches").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn tasks_lose_no_record_and_commit_when_stopped() {
-    let (broker, next) = is_at_least_once("tasks").await;
+async fn concurrent_handlers_lose_no_record_and_commit_when_stopped() {
+    let (broker, next) = is_at_least_once("process").await;
     let output = next.stop();
     // The recipe also receives the aborted records. Each of them and its marker take an offset.
     assert!(output.contains(ABORTED));
@@ -107,6 +102,52 @@ async fn tasks_lose_no_record_and_commit_when_stopped() {
         .await
         .unwrap();
     assert!(offsets[0].offset >= Some(118), "{offsets:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_handlers_lose_no_record_while_consumers_and_the_broker_are_killed() {
+    let mut broker = Broker::start();
+    let load = Load::start(broker.topic("orders", 4).await, "orders");
+    let mut handled = BTreeSet::new();
+    let mut older = broker.example("recipes", &["process"]);
+    for round in 0..4 {
+        let newer = broker.example("recipes", &["process"]);
+        older.wait_for_lines(100);
+        if round == 2 {
+            broker.kill_and_restart();
+        }
+        handled.extend(numbers(&older.kill_for_output()));
+        older = newer;
+    }
+    let sent = load.stop().await;
+    wait_for("every record", || {
+        handled.extend(numbers(&older.output()));
+        (0..sent)
+            .all(|number| handled.contains(&number))
+            .then_some(())
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_panicking_handler_is_retried_and_then_reported() {
+    let broker = Broker::start();
+    let client = orders(&broker).await;
+    let options =
+        ProcessOptions::new(GroupOptions::new("billing").topics(["orders"])).max_attempts(2);
+    // The panic happens before there is a future.
+    let handler = |record: ConsumedRecord| {
+        assert!(record.offset != 5, "no price");
+        async { anyhow::Ok(()) }
+    };
+    let result = client
+        .process(options, std::future::pending::<()>(), handler)
+        .await;
+    assert_eq!(
+        result.unwrap_err().to_string(),
+        "the handler failed at offset 5 of orders/0, in attempt 2: it panicked: no price"
+    );
+    let offsets = client.admin().group_offsets("billing", &[]).await.unwrap();
+    assert_eq!(offsets[0].offset, Some(5));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -124,7 +165,7 @@ async fn committing_first_repeats_no_record() {
 async fn reading_to_the_end_stops_after_a_transaction_marker() {
     let mut broker = Broker::start();
     orders(&broker).await;
-    let output = broker.example("recipes", &["partition"]).wait_for_exit();
+    let output = broker.example("recipes", &["to-end"]).wait_for_exit();
     assert_eq!(output.lines().count(), 110, "{output}");
 }
 

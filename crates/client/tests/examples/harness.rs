@@ -75,11 +75,17 @@ impl Process {
     }
 
     /// Kills the process with SIGKILL.
-    pub(crate) fn kill(mut self) {
+    pub(crate) fn kill(self) {
+        self.kill_for_output();
+    }
+
+    /// Kills the process with SIGKILL, and returns all its output.
+    pub(crate) fn kill_for_output(mut self) -> String {
         let ended = self.child.try_wait().unwrap();
         assert!(ended.is_none(), "ended ({ended:?}): {}", self.output());
         self.child.kill().unwrap();
         self.child.wait().unwrap();
+        self.output()
     }
 }
 

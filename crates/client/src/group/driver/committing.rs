@@ -24,7 +24,7 @@ impl Driver {
             let Some(reading) = self.reading.get(tp) else {
                 continue;
             };
-            let done = reading.progress.processed.load(Ordering::Acquire);
+            let done = reading.progress.committable();
             if done < 0 || self.commits.committed(tp) == Some(done) {
                 continue;
             }
@@ -111,6 +111,21 @@ impl Driver {
         });
     }
 
+    fn report_commits(&self, results: Vec<(TopicIdPartition, Option<ApiError>)>) {
+        self.options.fetch.observer.notify(|observer| {
+            for (tp, error) in results {
+                let stored = self.names.get(&tp.topic).zip(self.commits.committed(&tp));
+                match (error, stored) {
+                    (Some(error), _) => observer.commit_failed(&error.into()),
+                    (None, Some((topic, offset))) => {
+                        observer.offset_committed(topic, tp.partition, offset);
+                    }
+                    (None, None) => {}
+                }
+            }
+        });
+    }
+
     pub(super) fn on_committed(
         &mut self,
         parts: Vec<TopicIdPartition>,
@@ -121,8 +136,9 @@ impl Driver {
                 let outcome = |(tp, result): (TopicIdPartition, v1::CommitResult)| {
                     (tp, result.error.as_ref().map(ApiError::from_item))
                 };
-                let results = parts.into_iter().zip(response.results).map(outcome);
-                self.commits.on_response(results.collect());
+                let results = Vec::from_iter(parts.into_iter().zip(response.results).map(outcome));
+                self.commits.on_response(results.clone());
+                self.report_commits(results);
             }
             Ok(response) => {
                 let (received, requested) = (response.results.len(), parts.len());
@@ -132,6 +148,8 @@ impl Driver {
             }
             Err(error) => {
                 tracing::debug!(%error, "a commit failed");
+                let observer = &self.options.fetch.observer;
+                observer.notify(|observer| observer.commit_failed(&error));
                 self.commits.on_failure(Instant::now(), &error);
                 if error.is_access_denied() {
                     self.core.on_access_denied(error);

@@ -39,6 +39,7 @@ impl Driver {
             self.reading.insert(tp, reading);
             assigned.push((tp, topic, committed));
         }
+        self.report_assignment();
         // Announce all partitions first, so that the application never sees a partial assignment.
         self.mailbox.put(|mail| {
             for (tp, topic, _) in &assigned {
@@ -245,8 +246,14 @@ impl Driver {
         for tp in &release.parts {
             self.unassign(tp, None);
         }
+        self.report_assignment();
         self.core.released(Instant::now(), &release.parts);
         true
+    }
+
+    fn report_assignment(&self) {
+        let observer = &self.options.fetch.observer;
+        observer.notify(|observer| observer.assignment_changed(self.reading.len()));
     }
 
     /// `cause` is `None` for an orderly release.
@@ -297,6 +304,7 @@ impl Driver {
         for tp in parts {
             self.unassign(tp, Some(why));
         }
+        self.report_assignment();
         if let Some(listening) = &self.listener {
             listening.lost(named);
         }

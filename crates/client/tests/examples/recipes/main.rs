@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use timberline_client::{Client, ClientOptions, GroupOptions};
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Includes a recipe. `$record` is what it passes to the application's `charge`.
 macro_rules! recipe {
@@ -26,15 +25,14 @@ macro_rules! recipe {
 }
 
 recipe!(manual, "manual.rs", |client| bill(client), BatchRecord);
-recipe!(batches, "batches.rs", |client| bill(client), BatchRecord);
 recipe!(
-    tasks,
-    "tasks.rs",
-    |client| bill(client, super::terminated()?),
+    concurrent,
+    "process.rs",
+    |client| bill(client),
     ConsumedRecord
 );
 recipe!(transactions, "transactions.rs", |client| convert(client));
-recipe!(partition, "partition.rs", |client| last_hour(client, 0));
+recipe!(to_end, "to_end.rs", |client| last_hour(client, 0));
 
 /// Never finishes the record that the second argument names.
 async fn process(value: Option<Bytes>) -> anyhow::Result<()> {
@@ -46,11 +44,6 @@ async fn process(value: Option<Bytes>) -> anyhow::Result<()> {
     tokio::time::sleep(Duration::from_millis(1)).await;
     println!("{value}");
     Ok(())
-}
-
-fn terminated() -> std::io::Result<impl Future> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    Ok(async move { terminate.recv().await })
 }
 
 /// The guide describes this one in words.
@@ -71,10 +64,9 @@ async fn main() -> anyhow::Result<()> {
     let client = Client::connect(ClientOptions::default().bootstrap([bootstrap])).await?;
     match std::env::args().nth(1).as_deref() {
         Some("manual") => manual::run(&client).await,
-        Some("batches") => batches::run(&client).await,
-        Some("tasks") => tasks::run(&client).await,
+        Some("process") => concurrent::run(&client).await,
         Some("transactions") => transactions::run(&client).await,
-        Some("partition") => partition::run(&client).await,
+        Some("to-end") => to_end::run(&client).await,
         Some("at-most-once") => at_most_once(&client).await,
         other => anyhow::bail!("there is no recipe {other:?}"),
     }

@@ -7,6 +7,7 @@ mod delays;
 mod disks;
 mod follower_reads;
 mod groups;
+mod handlers;
 mod loss;
 mod metadata;
 mod metadata_snapshots;

@@ -22,6 +22,7 @@ pub(super) const PROGRESS_TIMEOUT: Duration = Duration::from_secs(240);
 pub(super) enum Feature {
     Transactions,
     Groups,
+    Handlers,
     Compaction,
     Retention,
     Queues,
@@ -44,6 +45,7 @@ impl Feature {
         let all = [
             Transactions,
             Groups,
+            Handlers,
             Compaction,
             Retention,
             Queues,

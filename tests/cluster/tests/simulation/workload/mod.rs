@@ -9,6 +9,7 @@ mod delays;
 mod events;
 mod faults;
 mod groups;
+mod handlers;
 mod history;
 mod operations;
 mod operator;
@@ -64,6 +65,7 @@ pub(crate) async fn run() {
             transactions::run(context).boxed_local(),
         ),
         (Feature::Groups, groups::run(context).boxed_local()),
+        (Feature::Handlers, handlers::run(context).boxed_local()),
         (Feature::Compaction, compaction::run(context).boxed_local()),
         (Feature::Retention, retention::run(context).boxed_local()),
         (Feature::Queues, queues::run(context).boxed_local()),

@@ -1,0 +1,72 @@
+//! Callbacks for consumer metrics.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::error::{Error, HandlerError};
+use crate::producer::observer::BatchInfo;
+
+/// Receives the events of a consumer, a group consumer or [`Client::process`](crate::Client::process). Intended
+/// for metrics; see [`ConsumerOptions::observer`](crate::ConsumerOptions::observer).
+///
+/// Methods run on the consumer's tasks, and must return quickly and not panic. The default implementations do
+/// nothing.
+pub trait ConsumerObserver: Send + Sync {
+    /// Called when the consumer begins to return a batch, and again if a seek or a pause makes it fetch the
+    /// batch again. `lag` is the number of offsets between the batch and the high watermark.
+    fn batch_received(&self, batch: &BatchInfo<'_>, lag: i64) {
+        let _ = (batch, lag);
+    }
+
+    /// Called with the number of partitions that a group member holds, whenever it gains or loses some.
+    fn assignment_changed(&self, partitions: usize) {
+        let _ = partitions;
+    }
+
+    /// Called when the coordinator has stored an offset, unless a transaction commits it.
+    fn offset_committed(&self, topic: &str, partition: i32, offset: i64) {
+        let _ = (topic, partition, offset);
+    }
+
+    /// Called when an attempt to commit has failed, even if it will be retried.
+    fn commit_failed(&self, error: &Error) {
+        let _ = error;
+    }
+
+    /// Called when a handler has succeeded.
+    fn record_handled(&self, topic: &str, partition: i32, took: Duration) {
+        let _ = (topic, partition, took);
+    }
+
+    /// Called for each attempt in which a handler has failed or panicked.
+    fn handler_failed(&self, topic: &str, partition: i32, error: &HandlerError) {
+        let _ = (topic, partition, error);
+    }
+
+    /// Called when the dead letter of a record of this partition is stored.
+    fn dead_letter_written(&self, topic: &str, partition: i32) {
+        let _ = (topic, partition);
+    }
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct OptionalObserver(pub(crate) Option<Arc<dyn ConsumerObserver>>);
+
+// `ConsumerOptions` was released with these traits.
+impl std::panic::RefUnwindSafe for OptionalObserver {}
+impl std::panic::UnwindSafe for OptionalObserver {}
+
+impl OptionalObserver {
+    pub(crate) fn notify(&self, event: impl FnOnce(&dyn ConsumerObserver)) {
+        if let Some(observer) = &self.0 {
+            event(&**observer);
+        }
+    }
+}
+
+impl fmt::Debug for OptionalObserver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.as_ref().map(|_| format_args!("..")).fmt(f)
+    }
+}

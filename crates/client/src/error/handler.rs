@@ -1,0 +1,59 @@
+//! The error that an application's handler returns.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::{BoxError, describe};
+
+/// The failure of a handler of [`Client::process`](crate::Client::process). Any error converts to it, and
+/// is then retried. Two are equal if their messages are.
+#[derive(Clone, Debug)]
+pub struct HandlerError {
+    error: Arc<dyn std::error::Error + Send + Sync>,
+    is_permanent: bool,
+}
+
+// The error is never modified, and `Error` has these traits.
+impl std::panic::RefUnwindSafe for HandlerError {}
+impl std::panic::UnwindSafe for HandlerError {}
+
+impl HandlerError {
+    /// A failure that a retry cannot correct, such as a malformed record. The attempt is the last.
+    pub fn permanent(error: impl Into<BoxError>) -> HandlerError {
+        HandlerError {
+            error: error.into().into(),
+            is_permanent: true,
+        }
+    }
+
+    /// Whether the error was created by [`permanent`](Self::permanent).
+    pub fn is_permanent(&self) -> bool {
+        self.is_permanent
+    }
+
+    /// The application's error.
+    pub fn get_ref(&self) -> &(dyn std::error::Error + Send + Sync + 'static) {
+        &*self.error
+    }
+}
+
+impl<E: Into<BoxError>> From<E> for HandlerError {
+    fn from(error: E) -> HandlerError {
+        HandlerError {
+            error: error.into().into(),
+            is_permanent: false,
+        }
+    }
+}
+
+impl fmt::Display for HandlerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&describe(&*self.error))
+    }
+}
+
+impl PartialEq for HandlerError {
+    fn eq(&self, other: &HandlerError) -> bool {
+        self.to_string() == other.to_string()
+    }
+}
