@@ -45,7 +45,7 @@ impl std::fmt::Debug for Client {
 
 struct Inner {
     options: ClientOptions,
-    cache: MetadataCache,
+    cache: Arc<MetadataCache>,
     /// The connection for unary calls. The lock is held while connecting, so that callers share one
     /// connection.
     control: tokio::sync::Mutex<Option<Connection>>,
@@ -79,17 +79,8 @@ impl Client {
     /// [`Error::InvalidOption`], [`Error::Transport`], [`Error::Timeout`].
     pub async fn connect(options: ClientOptions) -> Result<Client> {
         options.check()?;
-        let client = Client {
-            isolation: Isolation::ReadUncommitted,
-            inner: Arc::new(Inner {
-                cache: MetadataCache::new(options.rack.clone()),
-                options,
-                control: tokio::sync::Mutex::new(None),
-                leaders: tokio::sync::Mutex::default(),
-                next: AtomicUsize::new(0),
-                failed: parking_lot::Mutex::default(),
-            }),
-        };
+        let cache = Arc::new(MetadataCache::new(options.rack.clone()));
+        let client = Client::unconnected(options, cache);
         let options = client.options();
         let deadline = Instant::now() + options.connect_patience;
         let mut backoff = Backoff::new(options.retry_backoff, options.retry_backoff_max);
@@ -116,6 +107,25 @@ impl Client {
             }
             tokio::time::sleep(pause).await;
         }
+    }
+
+    fn unconnected(options: ClientOptions, cache: Arc<MetadataCache>) -> Client {
+        Client {
+            isolation: Isolation::ReadUncommitted,
+            inner: Arc::new(Inner {
+                cache,
+                options,
+                control: tokio::sync::Mutex::new(None),
+                leaders: tokio::sync::Mutex::default(),
+                next: AtomicUsize::new(0),
+                failed: parking_lot::Mutex::default(),
+            }),
+        }
+    }
+
+    /// A handle for another runtime. A connection is served by the runtime that has opened it.
+    pub(crate) fn with_own_connections(&self) -> Client {
+        Client::unconnected(self.options().clone(), Arc::clone(&self.inner.cache))
     }
 
     /// Requests the broker list from each bootstrap broker until one responds.

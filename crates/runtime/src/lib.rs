@@ -12,7 +12,10 @@ pub mod simulation;
 pub use past_bugs::PastBug;
 #[cfg(not(feature = "simulation"))]
 use real as selected;
-pub use selected::{fault_point, net, read_proc_file, spawn_blocking_on, sync, thread, wall_time};
+pub use selected::{
+    background_runtime, fault_point, net, read_proc_file, spawn_blocking_on, sync, thread,
+    wall_time,
+};
 #[cfg(feature = "simulation")]
 use simulation as selected;
 

@@ -126,3 +126,23 @@ pub mod net {
         Some(socket)
     }
 }
+
+/// A runtime with a thread of its own, for tasks that an application's busy or blocked threads must not delay.
+/// It starts on first use and lasts as long as the process. `None` if it cannot be started.
+pub fn background_runtime() -> Option<tokio::runtime::Handle> {
+    static RUNTIME: std::sync::OnceLock<Option<tokio::runtime::Handle>> =
+        std::sync::OnceLock::new();
+    let start = || {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .ok()?;
+        let handle = runtime.handle().clone();
+        let thread = std::thread::Builder::new().name("timberline".to_owned());
+        thread
+            .spawn(move || runtime.block_on(std::future::pending::<()>()))
+            .ok()?;
+        Some(handle)
+    };
+    RUNTIME.get_or_init(start).clone()
+}

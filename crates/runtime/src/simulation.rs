@@ -62,6 +62,11 @@ pub fn read_proc_file(path: &str) -> Option<String> {
     (!is_active()).then(|| real::read_proc_file(path))?
 }
 
+/// A runtime with a thread of its own. A simulated host has only its one runtime.
+pub fn background_runtime() -> Option<Handle> {
+    (!is_active()).then(real::background_runtime)?
+}
+
 /// Lets the simulation add a delay or an error, on a simulated thread.
 ///
 /// # Errors

@@ -147,7 +147,12 @@ impl Processor {
             releases: sender,
             drain_timeout: options.drain_timeout,
         });
-        let client = client.with_isolation(fetch.isolation);
+        let client = client
+            .with_own_connections()
+            .with_isolation(fetch.isolation);
+        // Handlers that compute or block would delay heartbeats and commits until the session expires.
+        let background = timberline_runtime::background_runtime();
+        let _tasks_start_there = background.as_ref().map(tokio::runtime::Handle::enter);
         Ok(Processor {
             consumer: GroupConsumer::start(client, group, Some(listener)),
             scheduler: Scheduler::new(options.clone()),

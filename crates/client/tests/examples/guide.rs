@@ -128,6 +128,40 @@ async fn concurrent_handlers_lose_no_record_while_consumers_and_the_broker_are_k
     });
 }
 
+#[tokio::test]
+async fn a_handler_that_blocks_the_runtime_does_not_end_the_session() {
+    const SESSION: Duration = Duration::from_secs(3);
+    let broker = Broker::start();
+    let client = orders(&broker).await;
+    let (sender, mut handled) = tokio::sync::mpsc::unbounded_channel();
+    let handler = move |record: ConsumedRecord| {
+        if record.offset == 0 {
+            std::thread::sleep(SESSION + Duration::from_secs(1));
+        }
+        std::future::ready(sender.send(record.offset))
+    };
+    let admin = client.admin();
+    let is_committed = async || {
+        let offsets = admin
+            .group_offsets("billing", &[])
+            .await
+            .unwrap_or_default();
+        offsets.iter().any(|found| found.offset >= Some(119))
+    };
+    let options = GroupOptions::new("billing")
+        .topics(["orders"])
+        .session_timeout(SESSION);
+    client
+        .process(
+            options,
+            until_true("the last commit", is_committed),
+            handler,
+        )
+        .await
+        .unwrap();
+    assert_eq!(std::iter::from_fn(|| handled.try_recv().ok()).count(), 110);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_panicking_handler_is_retried_and_then_reported() {
     let broker = Broker::start();
