@@ -299,6 +299,39 @@ async fn a_record_is_not_skipped_if_its_dead_letter_cannot_be_written() {
 }
 
 #[apply(scenario!)]
+async fn a_large_dead_letter_is_compressed_or_omits_its_content() {
+    let (_cluster, client) = filled(0).await;
+    let dead = NewTopic::new("dead", 1).config("max.message.bytes", "10000");
+    client.admin().create_topic(dead).await.unwrap();
+    let values = [
+        vec![7; 50_000],
+        (0..50_000).map(|_| rand::random()).collect(),
+    ];
+    let producer = client.producer(ProducerOptions::default()).await.unwrap();
+    for value in &values {
+        let record = ProducerRecord::keyed("t", "k", value.clone()).with_partition(0);
+        producer.send(record).await.unwrap().await.unwrap();
+    }
+    let fails = |_, _| Err(HandlerError::permanent("malformed"));
+    let _member = Member::start(&client, options().dead_letter_topic("dead"), fails);
+    await_commits(&client, [2, 0]).await;
+    let reader = client.read_to_end("dead", Position::Earliest, ConsumerOptions::default());
+    let letters: Vec<_> = reader
+        .await
+        .unwrap()
+        .into_stream()
+        .try_collect()
+        .await
+        .unwrap();
+    let [compressed, omitted] = &letters[..] else {
+        panic!("{} dead letters", letters.len());
+    };
+    assert_eq!(compressed.value.as_deref(), Some(&values[0][..]));
+    assert!(omitted.value.is_none() && omitted.header("__dlq.errors.content.omitted").is_some());
+    assert_eq!(omitted.header("__dlq.errors.offset"), Some(&b"1"[..]));
+}
+
+#[apply(scenario!)]
 async fn reading_to_the_end_omits_later_records_and_reports_an_outage() {
     let (mut cluster, client) = filled(10).await;
     let mut producer = client
