@@ -8,10 +8,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
+use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
+use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::access_service_client::AccessServiceClient;
 use timberline_proto::v1::admin_service_client::AdminServiceClient;
 use timberline_proto::v1::backup_service_client::BackupServiceClient;
@@ -34,7 +38,7 @@ use tonic::body::Body;
 use crate::error::{Error, Result};
 use crate::keepalive::{self, CountingSocket, KeepaliveTimer, ProgressMonitor, Traffic};
 use crate::login::Login;
-use crate::login::tokens::{Lifetime, Tokens};
+use crate::login::tokens::{Token, Tokens, Verdict};
 use crate::options::ClientOptions;
 use crate::rejection::{Rejection, RejectionDetector};
 
@@ -58,8 +62,8 @@ pub(crate) struct Connection {
     max_message_bytes: usize,
     traffic: Arc<Traffic>,
     rejection: Rejection,
-    /// The credentials sent with every request.
-    login: Option<Arc<Login>>,
+    /// The `authorization` header sent with every request.
+    authorization: Arc<Mutex<Option<http::HeaderValue>>>,
     /// The task that renews the token. Dropping the set ends it.
     _renewal: Option<Arc<JoinSet<()>>>,
     /// The `user-agent` header, which identifies the client in broker logs.
@@ -76,10 +80,6 @@ impl Connection {
         let origin: http::Uri = format!("http://{address}")
             .parse()
             .map_err(|error| failed(format!("the address is not HOST:PORT: {error}")))?;
-        let token = match options.login.as_ref().and_then(Login::tokens) {
-            Some(tokens) => Some((Arc::clone(tokens), tokens.usable().await?)),
-            None => None,
-        };
         let connect = async {
             let socket = dial(address).await.map_err(|e| failed(e.to_string()))?;
             socket
@@ -132,28 +132,67 @@ impl Connection {
             max_message_bytes: options.max_message_bytes,
             traffic,
             rejection,
-            login: options.login.clone().map(Arc::new),
+            authorization: Arc::default(),
             _renewal: None,
             user_agent: http::HeaderValue::try_from(user_agent(options)).ok(),
         };
-        if let Some((tokens, first)) = token {
-            let mut renewal = JoinSet::new();
-            renewal.spawn(connection.clone().renew_login(tokens, first));
-            connection._renewal = Some(Arc::new(renewal));
+        if let Some(login) = &options.login {
+            connection.log_in(login, options.connect_timeout).await?;
         }
         Ok(connection)
     }
 
-    /// A call with a newer token extends the login of the connection's open streams.
-    async fn renew_login(self, tokens: Arc<Tokens>, first: Lifetime) {
-        let present = || async {
-            let request = v1::GetMetadataRequest {
-                no_topics: true,
-                ..Default::default()
-            };
-            self.metadata().get_metadata(request).await.is_ok()
+    async fn log_in(&mut self, login: &Login, timeout: Duration) -> Result<()> {
+        let Some(tokens) = login.tokens() else {
+            self.authorize(login.authorization());
+            return Ok(());
         };
-        tokens.keep_valid(first, present).await;
+        let token = tokens.log_in(|token| self.present(token, timeout)).await?;
+        self.authorize(token.authorization());
+        let mut renewal = JoinSet::new();
+        renewal.spawn(self.clone().renew_login(Arc::clone(tokens), token, timeout));
+        self._renewal = Some(Arc::new(renewal));
+        Ok(())
+    }
+
+    fn authorize(&self, authorization: String) {
+        let mut header = http::HeaderValue::try_from(authorization).ok();
+        header
+            .iter_mut()
+            .for_each(|header| header.set_sensitive(true));
+        *self.authorization.lock() = header;
+    }
+
+    /// Makes a call with this token, which also extends the login of the connection's open streams.
+    fn present(&self, token: &Token, timeout: Duration) -> BoxFuture<'static, Verdict> {
+        let with_token = Connection {
+            authorization: Arc::default(),
+            ..self.clone()
+        };
+        with_token.authorize(token.authorization());
+        let request = v1::GetMetadataRequest {
+            no_topics: true,
+            ..Default::default()
+        };
+        Box::pin(async move {
+            let mut service = with_token.metadata();
+            match tokio::time::timeout(timeout, service.get_metadata(request)).await {
+                Ok(Ok(_)) => Verdict::Accepted,
+                Ok(Err(status)) => match ApiError::from_status(&status) {
+                    error if error.reason == Some(Reason::Unauthenticated) => {
+                        Verdict::Refused(error.message)
+                    }
+                    _ => Verdict::Unknown,
+                },
+                Err(_) => Verdict::Unknown,
+            }
+        })
+    }
+
+    async fn renew_login(self, tokens: Arc<Tokens>, first: Token, timeout: Duration) {
+        let present = |token: &Token| self.present(token, timeout);
+        let adopt = |token: &Token| self.authorize(token.authorization());
+        tokens.keep_valid(first, present, adopt).await;
         self.traffic.is_expired.store(true, Ordering::Relaxed);
     }
 
@@ -277,7 +316,7 @@ impl tower_service::Service<http::Request<Body>> for Connection {
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         let headers = request.headers_mut();
-        if let Some(login) = self.login.as_deref().and_then(Login::header) {
+        if let Some(login) = self.authorization.lock().clone() {
             headers.insert(http::header::AUTHORIZATION, login);
         }
         if let Some(software) = &self.user_agent {

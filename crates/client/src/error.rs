@@ -210,7 +210,8 @@ pub enum Error {
         message: String,
     },
 
-    /// The client has no valid token, because its [provider](crate::Login::token_provider) fails.
+    /// The client has no valid token, because its [provider](crate::Login::token_provider) fails or
+    /// returns tokens that a broker refuses.
     #[error("the token provider failed: {message}")]
     #[non_exhaustive]
     TokenUnavailable {

@@ -68,8 +68,9 @@ impl Login {
     /// Creates credentials from a function that returns a current token, always for the same user.
     ///
     /// The client calls it before the first connection, and again when half of the token's remaining
-    /// lifetime has passed. Open streams continue with the new token. A call that fails or takes more
-    /// than 30 s is logged and repeated after a second. Without a valid token, the client behaves as if
+    /// lifetime has passed. Open streams continue with the new token. A call is logged and repeated
+    /// after a second if it fails, takes more than 30 s, or returns a token that a broker refuses.
+    /// Without a valid token, the client behaves as if
     /// the brokers were unreachable, with [`Error::TokenUnavailable`](crate::Error::TokenUnavailable).
     pub fn token_provider<F, E>(provider: impl Fn() -> F + Send + Sync + 'static) -> Login
     where
@@ -104,14 +105,8 @@ impl Login {
                 format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
             }
             Credentials::Token(token) => format!("Bearer {token}"),
-            Credentials::Provider(provider) => format!("Bearer {}", provider.0.text()),
+            Credentials::Provider(provider) => provider.0.latest().authorization(),
         }
-    }
-
-    pub(crate) fn header(&self) -> Option<http::HeaderValue> {
-        let mut value = http::HeaderValue::try_from(self.authorization()).ok()?;
-        value.set_sensitive(true);
-        Some(value)
     }
 
     /// `None` for fixed credentials.

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
@@ -52,7 +52,7 @@ async fn in_time<T>(call: impl Future<Output = T>) -> T {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn streams_outlast_their_tokens_and_an_outage_of_the_provider() {
+async fn streams_outlast_their_tokens_and_a_failing_provider() {
     let dir = tempfile::tempdir().unwrap();
     let certificates = certificates(dir.path());
     let keys = dir.path().join("keys.json");
@@ -85,8 +85,13 @@ async fn streams_outlast_their_tokens_and_an_outage_of_the_provider() {
     };
     let provider = |is_down: &Arc<AtomicBool>| {
         let (issuer, is_down) = (Arc::clone(&issuer), Arc::clone(is_down));
+        let failures = AtomicU32::new(0);
         Login::token_provider(move || {
             std::future::ready(match is_down.load(Ordering::Relaxed) {
+                // The broker refuses a token with a truncated signature.
+                true if failures.fetch_add(1, Ordering::Relaxed) % 4 != 3 => {
+                    Ok(issuer.token().trim_end_matches(|c| c != '.').to_owned())
+                }
                 true => Err("the issuer is down"),
                 false => Ok(issuer.token()),
             })

@@ -1,7 +1,8 @@
 //! Caches the token of a provider, and renews it on each open connection (ADR 0081).
 //!
-//! **Invariants.** At most one call of the provider runs at a time. A connection is closed before the
-//! broker would reject its token, so that an expiry is a retriable failure for every stream.
+//! **Invariants.** At most one call of the provider runs at a time. A connection replaces its token only
+//! with one that its broker has accepted, and is closed before that broker would reject it. No call thus fails
+//! permanently because of a token.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -25,11 +26,20 @@ const GRACE_MS: i64 = LEEWAY_S * 1000 / 2;
 
 type Provider = Box<dyn Fn() -> BoxFuture<'static, Result<String, String>> + Send + Sync>;
 
-/// The times of a token, in milliseconds since the Unix epoch.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Lifetime {
+/// A token and its times, in milliseconds since the Unix epoch.
+#[derive(Clone, Default)]
+pub(crate) struct Token {
+    text: Arc<str>,
     renew_at_ms: i64,
     usable_until_ms: i64,
+}
+
+/// A broker's response to a call with a token.
+pub(crate) enum Verdict {
+    Accepted,
+    Refused(String),
+    /// The call has failed for another reason.
+    Unknown,
 }
 
 fn now_ms() -> i64 {
@@ -37,8 +47,16 @@ fn now_ms() -> i64 {
     since_epoch.unwrap_or_default().as_millis() as i64
 }
 
-impl Lifetime {
-    fn of(token: &str, now_ms: i64) -> Result<Lifetime, String> {
+impl Token {
+    pub(crate) fn authorization(&self) -> String {
+        format!("Bearer {}", self.text)
+    }
+
+    fn is_usable(&self) -> bool {
+        now_ms() < self.usable_until_ms
+    }
+
+    fn parse(token: &str, now_ms: i64) -> Result<Token, String> {
         let expiry_s = claimed_expiry_s(token)
             .filter(|_| token.bytes().all(|byte| byte.is_ascii_graphic()))
             .ok_or("it returned something other than a JWT with the claim `exp`")?;
@@ -50,7 +68,8 @@ impl Lifetime {
                 "it returned a token that expired {age_s} s ago, by this machine's clock"
             ));
         }
-        Ok(Lifetime {
+        Ok(Token {
+            text: token.into(),
             renew_at_ms: now_ms + remaining_ms / 2,
             usable_until_ms: expiry_ms.saturating_add(GRACE_MS),
         })
@@ -59,7 +78,10 @@ impl Lifetime {
 
 pub(crate) struct Tokens {
     provider: Provider,
-    latest: Mutex<(String, Lifetime)>,
+    /// The provider's last token, which is empty at first. A refusal makes its renewal due.
+    latest: Mutex<Token>,
+    /// The last one that a broker has accepted.
+    accepted: Mutex<Token>,
     /// When the last call of the provider ended, and its result. Locked during a call.
     last_call: tokio::sync::Mutex<Option<(Instant, Result<(), String>)>>,
 }
@@ -69,34 +91,66 @@ impl Tokens {
         Tokens {
             provider,
             latest: Mutex::default(),
+            accepted: Mutex::default(),
             last_call: tokio::sync::Mutex::default(),
         }
     }
 
-    /// The latest token, which is empty before the first.
-    pub(super) fn text(&self) -> String {
-        self.latest.lock().0.clone()
+    pub(super) fn latest(&self) -> Token {
+        self.latest.lock().clone()
     }
 
-    fn lifetime(&self) -> Lifetime {
-        self.latest.lock().1
-    }
-
-    /// Waits for the provider only if there is no usable token.
-    pub(crate) async fn usable(self: &Arc<Self>) -> Result<Lifetime> {
-        match self.lifetime() {
-            lifetime if now_ms() < lifetime.usable_until_ms => Ok(lifetime),
-            _ => self.renew_if_due().await,
+    /// Finds a token for a new connection. `present` makes a call on that connection.
+    pub(crate) async fn log_in<F: Future<Output = Verdict>>(
+        self: &Arc<Self>,
+        present: impl Fn(&Token) -> F,
+    ) -> Result<Token> {
+        let accepted = Some(self.accepted.lock().clone()).filter(Token::is_usable);
+        // While a token works, the open connections renew it, and a new one need not wait for the provider.
+        let latest = match &accepted {
+            Some(_) => self.latest(),
+            None => self.renew_if_due().await?,
+        };
+        let older = accepted.filter(|accepted| accepted.text != latest.text);
+        let mut refusal = String::new();
+        for token in [latest].into_iter().chain(older) {
+            match self.try_token(&token, &present).await {
+                Verdict::Accepted | Verdict::Unknown => return Ok(token),
+                Verdict::Refused(reason) => refusal = reason,
+            }
         }
+        *self.accepted.lock() = Token::default();
+        let message = format!("a broker has refused its token: {refusal}");
+        Err(Error::TokenUnavailable { message })
+    }
+
+    async fn try_token<F: Future<Output = Verdict>>(
+        &self,
+        token: &Token,
+        present: &impl Fn(&Token) -> F,
+    ) -> Verdict {
+        let verdict = present(token).await;
+        let mut latest = self.latest.lock();
+        match &verdict {
+            Verdict::Accepted => *self.accepted.lock() = token.clone(),
+            Verdict::Refused(reason) => {
+                tracing::warn!(reason, "a broker has refused the provider's token");
+                if latest.text == token.text {
+                    latest.renew_at_ms = 0;
+                }
+            }
+            Verdict::Unknown => {}
+        }
+        verdict
     }
 
     /// The provider runs in a task, so that a caller's shorter timeout does not cancel it.
-    async fn renew_if_due(self: &Arc<Self>) -> Result<Lifetime> {
+    async fn renew_if_due(self: &Arc<Self>) -> Result<Token> {
         let tokens = Arc::clone(self);
         let renewal = tokio::spawn(async move {
             let mut last_call = tokens.last_call.lock().await;
             match &*last_call {
-                _ if now_ms() < tokens.lifetime().renew_at_ms => Ok(()),
+                _ if now_ms() < tokens.latest().renew_at_ms => Ok(()),
                 Some((ended, result)) if ended.elapsed() < RETRY_INTERVAL => result.clone(),
                 _ => {
                     let result = tokens.call_provider().await;
@@ -110,7 +164,7 @@ impl Tokens {
         });
         let result = renewal.await.map_err(|_| Error::Closed)?;
         result.map_err(|message| Error::TokenUnavailable { message })?;
-        Ok(self.lifetime())
+        Ok(self.latest())
     }
 
     async fn call_provider(&self) -> Result<(), String> {
@@ -119,31 +173,33 @@ impl Tokens {
             .await
             .map_err(|_| format!("it returned no token within {PROVIDER_TIMEOUT:?}"))?
             .map_err(|_| "it panicked")??;
-        let lifetime = Lifetime::of(token.trim(), now_ms())?;
-        *self.latest.lock() = (token.trim().to_owned(), lifetime);
+        *self.latest.lock() = Token::parse(token.trim(), now_ms())?;
         Ok(())
     }
 
-    /// Keeps a connection's login valid. `present` makes a call on that connection, which carries the
-    /// latest token. Returns when the last token that the broker has accepted is no longer usable.
-    pub(crate) async fn keep_valid<F: Future<Output = bool>>(
+    /// Keeps a connection's login valid, and passes each token that its broker accepts to `adopt`. Returns when
+    /// the last of them is no longer usable.
+    pub(crate) async fn keep_valid<F: Future<Output = Verdict>>(
         self: &Arc<Self>,
-        mut accepted: Lifetime,
-        present: impl Fn() -> F,
+        mut current: Token,
+        present: impl Fn(&Token) -> F,
+        adopt: impl Fn(&Token),
     ) {
-        while now_ms() < accepted.usable_until_ms {
-            let due_in_ms = u64::try_from(accepted.renew_at_ms - now_ms()).unwrap_or(0);
+        while current.is_usable() {
+            let due_in_ms = u64::try_from(current.renew_at_ms - now_ms()).unwrap_or(0);
             sleep(Duration::from_millis(due_in_ms).clamp(RETRY_INTERVAL, CHECK_INTERVAL)).await;
-            if now_ms() < accepted.renew_at_ms {
+            if now_ms() < current.renew_at_ms {
                 continue;
             }
             let attempt = async {
-                let latest = self.renew_if_due().await.ok()?;
-                let is_newer = latest.usable_until_ms > accepted.usable_until_ms;
-                (is_newer && present().await).then_some(latest)
+                let latest = self.renew_if_due().await.ok();
+                let newer =
+                    latest.filter(|latest| latest.usable_until_ms > current.usable_until_ms)?;
+                matches!(self.try_token(&newer, &present).await, Verdict::Accepted).then_some(newer)
             };
-            if let Ok(Some(latest)) = timeout(CHECK_INTERVAL, attempt).await {
-                accepted = latest;
+            if let Ok(Some(newer)) = timeout(CHECK_INTERVAL, attempt).await {
+                adopt(&newer);
+                current = newer;
             }
         }
     }
@@ -162,10 +218,10 @@ mod tests {
 
     #[test]
     fn a_token_is_renewed_halfway_to_its_expiry() {
-        let lifetime = Lifetime::of(&token(r#"{"exp":1100.5}"#), 1_000_000).unwrap();
-        assert_eq!(lifetime.renew_at_ms, 1_050_000);
-        assert_eq!(lifetime.usable_until_ms, 1_130_000);
-        assert!(Lifetime::of(&token(r#"{"exp":1e300}"#), 1_000_000).is_ok());
+        let parsed = Token::parse(&token(r#"{"exp":1100.5}"#), 1_000_000).unwrap();
+        assert_eq!(parsed.renew_at_ms, 1_050_000);
+        assert_eq!(parsed.usable_until_ms, 1_130_000);
+        assert!(Token::parse(&token(r#"{"exp":1e300}"#), 1_000_000).is_ok());
     }
 
     #[test]
@@ -178,7 +234,7 @@ mod tests {
             (format!("Bearer {valid}"), "JWT"),
             (String::new(), "JWT"),
         ] {
-            let error = Lifetime::of(&text, 1_000_000).unwrap_err();
+            let error = Token::parse(&text, 1_000_000).err().unwrap();
             assert!(error.contains(cause) && !error.contains("e30"), "{error}");
         }
     }
