@@ -14,9 +14,15 @@ use crate::producer::observer::BatchInfo;
 /// nothing.
 pub trait ConsumerObserver: Send + Sync {
     /// Called when the consumer begins to return a batch, and again if a seek or a pause makes it fetch the
-    /// batch again. `lag` is the number of offsets between the batch and the high watermark.
-    fn batch_received(&self, batch: &BatchInfo<'_>, lag: i64) {
-        let _ = (batch, lag);
+    /// batch again.
+    fn batch_received(&self, batch: &BatchInfo<'_>) {
+        let _ = batch;
+    }
+
+    /// Called every few seconds for each partition of a group member whose leader responds. `lag` is the number of
+    /// offsets from the first record that the application has not finished to the partition's end.
+    fn lag_measured(&self, topic: &str, partition: i32, lag: i64) {
+        let _ = (topic, partition, lag);
     }
 
     /// Called with the number of partitions that a group member holds, whenever it gains or loses some.

@@ -405,8 +405,7 @@ impl Reader {
                             },
                             bytes: batch.bytes().len(),
                         };
-                        let lag = slot.high_watermark().unwrap_or(0) - header.next_offset();
-                        observer.batch_received(&info, lag.max(0));
+                        observer.batch_received(&info);
                     });
                     let batch = RecordBatch {
                         topic: slot.topic.clone(),

@@ -1,13 +1,14 @@
 //! The group consumer's background task, which executes the actions of the `core` state machine.
 //!
 //! This module has the event loop and the coordinator connection, `reading` starts and releases
-//! partitions, and `committing` sends commits.
+//! partitions, `committing` sends commits, and `lag` serves the observer.
 //!
 //! Releasing partitions takes three steps: the application polls again or times out, the rebalance
 //! listener returns or times out, and the final commits complete. The driver then notifies the
 //! coordinator.
 
 mod committing;
+mod lag;
 mod reading;
 
 use std::collections::{BTreeMap, HashMap};
@@ -106,6 +107,7 @@ pub(crate) struct Driver {
     coordinator: Option<Arc<str>>,
     next_ticket: u64,
     next_auto_commit: Option<Instant>,
+    next_lag_measurement: Instant,
     polls_seen: u64,
     polled_at: Instant,
     /// The number of polls when a partition last moved away.
@@ -159,6 +161,7 @@ impl Driver {
             generation: 0,
             coordinator: None,
             next_ticket: 0,
+            next_lag_measurement: now,
             polls_seen: 0,
             polled_at: now,
             polls_at_move: 0,
@@ -373,6 +376,7 @@ impl Driver {
     fn send_message(&mut self, up: MemberMessage) {
         if matches!(up, MemberMessage::Heartbeat { .. }) {
             self.forget_moved_partitions();
+            self.measure_lag();
         }
         let kind = match up {
             MemberMessage::Heartbeat { applied } => RequestKind::Heartbeat(v1::JoinHeartbeat {

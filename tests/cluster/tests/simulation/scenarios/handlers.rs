@@ -117,10 +117,21 @@ fn stuck_at_three(partition: i32, offset: i64) -> Result<Duration, HandlerError>
 #[apply(scenario!)]
 async fn a_stuck_handler_pauses_only_its_partition_and_is_cancelled_at_the_deadline() {
     let (_cluster, client) = filled(1_000).await;
-    let options = options().buffer_bytes(256 << 10).drain_timeout(2 * SECOND);
+    let mut options = options().buffer_bytes(256 << 10).drain_timeout(2 * SECOND);
+    let events = Arc::new(Events::default());
+    options.group.fetch = ConsumerOptions::default().observer(events.clone());
     let member = Member::start(&client, options, stuck_at_three);
     await_commits(&client, [3, 1_000]).await;
-    sleep(3 * SECOND).await;
+    let producer = client.producer(ProducerOptions::default()).await.unwrap();
+    let late = ProducerRecord::value("t", "late").with_partition(0);
+    producer.send(late).await.unwrap().await.unwrap();
+    sleep(5 * SECOND).await;
+    assert!(
+        events
+            .0
+            .lock()
+            .ends_with(&["lag of 0: 998", "lag of 1: 0"].map(String::from))
+    );
     // Half of the buffer holds 130 records. A lost membership would have repeated some.
     let started = member.started.lock().len() - 1_000;
     assert!((100..140).contains(&started), "{started}");
@@ -176,10 +187,12 @@ async fn a_rebalance_cancels_a_stuck_handler_within_the_rebalance_timeout() {
 struct Events(Mutex<Vec<String>>);
 
 impl ConsumerObserver for Events {
-    fn batch_received(&self, batch: &BatchInfo<'_>, lag: i64) {
-        self.0
-            .lock()
-            .push(format!("received {}, lag {lag}", batch.records));
+    fn batch_received(&self, batch: &BatchInfo<'_>) {
+        self.0.lock().push(format!("received {}", batch.records));
+    }
+
+    fn lag_measured(&self, _: &str, partition: i32, lag: i64) {
+        self.0.lock().push(format!("lag of {partition}: {lag}"));
     }
 
     fn assignment_changed(&self, partitions: usize) {
@@ -230,7 +243,7 @@ async fn the_last_failure_ends_the_call_and_the_observer_sees_each_step() {
     assert_eq!(committed(&client).await, [3, 10]);
     for (expected, count) in [
         ("assigned 2", 1),
-        ("received 10, lag 0", 2),
+        ("received 10", 2),
         ("handled", 19),
         ("failed: refused", 4),
         ("committed t/0/3", 1),
