@@ -2,7 +2,7 @@
 //! failed syncs.
 //!
 //! Each 512-byte sector and directory entry has a cached state and a device state. A sync copies
-//! dirty state to the device. A *power loss* discards the cache and leaves each unsynced sector and
+//! to the device what was dirty at its start, and nothing that was written while it ran. A *power loss* discards the cache and leaves each unsynced sector and
 //! entry old or new, whereas a *kill* preserves the cache.
 //!
 //! Calls share one lock and use no clock, so a single-threaded run is determined by its seed. The
@@ -10,7 +10,10 @@
 //! - A reservation is as durable as the file length.
 //! - An interrupted write applies a prefix of its sectors, and an interrupted sync a random subset.
 //!   Other interrupted calls have no effect.
-//! - A removed file's data stays on the device until the removal is durable.
+//! - A removed file's data stays on the device until the removal is durable, but its space is free at
+//!   once. ext4 also makes the removal durable rather than fail an allocation.
+//! - A sector's versions between two syncs reach the device only through [`FaultDisk::writeback`].
+//! - A failed sync also reports the loss of sectors that a concurrent sync then writes.
 
 mod content;
 mod ranges;
@@ -249,6 +252,28 @@ impl FaultDisk {
         self.state.lock().hash()
     }
 
+    /// Syncs a file or a directory, and calls `during` between the start and the end of the sync.
+    #[cfg(test)]
+    pub(super) fn sync_around(&self, path: &str, during: impl FnOnce()) -> io::Result<()> {
+        let path = Path::new(path);
+        self.handle(path)?.sync(path, || {
+            during();
+            Ok(())
+        })
+    }
+
+    fn handle(&self, path: &Path) -> io::Result<Handle> {
+        let mut state = self.state.lock();
+        state.alive()?;
+        let ino = state.tree.find(path)?;
+        state.tree.opened(ino);
+        Ok(Handle {
+            disk: self.clone(),
+            ino,
+            epoch: state.epoch,
+        })
+    }
+
     /// Applies a test-controlled change to a file, even if the disk has crashed.
     fn change<T>(
         &self,
@@ -306,8 +331,9 @@ impl Disk for FaultDisk {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        fault_point(FaultPoint::DiskSync)?;
-        self.state.lock().sync_dir(path)
+        let handle = self.handle(path)?;
+        handle.with(|state, ino| state.tree.dir(ino).map(drop))?;
+        handle.sync(path, || fault_point(FaultPoint::DiskSync))
     }
 
     fn lock(&self, path: &Path) -> io::Result<DirLock> {
@@ -367,6 +393,20 @@ impl Handle {
         }
         call(&mut state, self.ino)
     }
+
+    /// Syncs the file or directory. Other threads can use the disk during `wait`.
+    fn sync(&self, path: &Path, wait: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let id = self.with(|state, ino| state.tree.begin_sync(ino))?;
+        let waited = wait();
+        self.with(|state, ino| {
+            let result = waited.and_then(|()| match state.tree.dir(ino) {
+                Ok(_) => state.sync_dir(ino, path, id),
+                Err(_) => state.sync_file(ino, path, id),
+            });
+            state.tree.end_sync(ino, id);
+            result
+        })
+    }
 }
 
 impl Drop for Handle {
@@ -417,9 +457,8 @@ impl DiskFile for FaultFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        fault_point(FaultPoint::DiskSync)?;
         self.handle
-            .with(|state, ino| state.sync_file(ino, &self.path))
+            .sync(&self.path, || fault_point(FaultPoint::DiskSync))
     }
 
     /// Writes back an arbitrary, possibly empty, set of sectors.

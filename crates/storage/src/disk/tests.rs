@@ -2,4 +2,5 @@
 
 mod conformance;
 mod faults;
+mod overlap;
 mod real;

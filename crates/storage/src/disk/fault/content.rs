@@ -60,6 +60,17 @@ pub(super) struct Lost {
     pub(super) lengths: u64,
 }
 
+/// Identifies a sync from its start to its end. Later syncs have higher numbers.
+pub(super) type SyncId = u64;
+
+/// What a running sync will make durable: the changes from before its start that are not durable yet.
+#[derive(Clone, Debug, Default)]
+struct RunningSync {
+    sectors: BTreeMap<u64, Block>,
+    /// The number of pending length changes.
+    lengths: usize,
+}
+
 /// Content, length and allocation of a file.
 #[derive(Clone, Debug)]
 pub(super) struct Content {
@@ -68,6 +79,7 @@ pub(super) struct Content {
     stale: BTreeSet<u64>,
     /// The successive file lengths, from the durable length to the current length. Never empty.
     lens: Vec<u64>,
+    syncs: BTreeMap<SyncId, RunningSync>,
     /// Sectors allocated on the device.
     pub(super) allocated: Ranges,
     /// Sectors that cannot be read.
@@ -81,6 +93,7 @@ impl Content {
             dirty: BTreeSet::new(),
             stale: BTreeSet::new(),
             lens: vec![0],
+            syncs: BTreeMap::new(),
             allocated: Ranges::default(),
             bad: BTreeSet::new(),
         }
@@ -150,6 +163,10 @@ impl Content {
     /// Truncates or extends the file to `len`.
     pub(super) fn set_len(&mut self, len: u64) {
         if len < self.len() {
+            // Linux waits for the pages that are being written before it truncates them.
+            for id in Vec::from_iter(self.syncs.keys().copied()) {
+                self.write_sectors_of(id);
+            }
             let keep = sectors_for(len);
             for (&number, sector) in self.sectors.range_mut(keep..) {
                 sector.cache = Arc::clone(&ZEROS);
@@ -194,12 +211,49 @@ impl Content {
         }
     }
 
-    /// Simulates a successful sync.
-    pub(super) fn sync(&mut self) {
-        while let Some(&number) = self.dirty.first() {
-            self.write_back(number);
+    pub(super) fn begin_sync(&mut self, id: SyncId) {
+        let cached = |number: &u64| Some((*number, Arc::clone(&self.sectors.get(number)?.cache)));
+        let sync = RunningSync {
+            sectors: self.dirty.iter().filter_map(cached).collect(),
+            lengths: self.lens.len() - 1,
+        };
+        self.syncs.insert(id, sync);
+    }
+
+    /// Completes a sync successfully. What was changed after its start stays dirty.
+    pub(super) fn complete_sync(&mut self, id: SyncId) {
+        self.write_sectors_of(id);
+        for _ in 0..self.syncs.remove(&id).map_or(0, |sync| sync.lengths) {
+            self.commit_oldest_length();
         }
-        self.commit_length();
+    }
+
+    pub(super) fn abandon_sync(&mut self, id: SyncId) {
+        self.syncs.remove(&id);
+    }
+
+    pub(super) fn abandon_syncs(&mut self) {
+        self.syncs.clear();
+    }
+
+    fn write_sectors_of(&mut self, id: SyncId) {
+        let sync = self.syncs.get_mut(&id);
+        for (number, block) in sync
+            .map(|sync| std::mem::take(&mut sync.sectors))
+            .unwrap_or_default()
+        {
+            // An earlier sync that ends later must not bring back older content.
+            for (_, earlier) in self.syncs.range_mut(..id) {
+                earlier.sectors.remove(&number);
+            }
+            let sector = self.sector(number);
+            let is_current = Arc::ptr_eq(&sector.cache, &block);
+            sector.dev = block;
+            if is_current {
+                self.dirty.remove(&number);
+            }
+            self.stale.remove(&number);
+        }
     }
 
     /// Simulates a sync interrupted by a crash. Some sectors and possibly the length become
@@ -329,6 +383,9 @@ impl Content {
         }
         self.dirty.remove(&number);
         self.stale.remove(&number);
+        for sync in self.syncs.values_mut() {
+            sync.sectors.remove(&number);
+        }
     }
 
     fn push_len(&mut self, len: u64) {
@@ -341,6 +398,9 @@ impl Content {
     /// Makes the oldest pending length durable and removes the truncated sectors from the device.
     fn commit_oldest_length(&mut self) {
         self.lens.remove(0);
+        for sync in self.syncs.values_mut() {
+            sync.lengths = sync.lengths.saturating_sub(1);
+        }
         let durable = self.lens.first().copied().unwrap_or(0);
         let cut: Vec<u64> = self.stale.range(sectors_for(durable)..).copied().collect();
         for number in cut {

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::super::{DirEntry, OpenMode, SECTOR};
 use super::MAX_FILE_LEN;
-use super::content::{Content, View, sector_of, sectors_for};
+use super::content::{Content, SyncId, View, sector_of, sectors_for};
 use super::rng::Rng;
 use super::tree::{Directory, Ino, Node, Tree};
 
@@ -377,10 +377,7 @@ impl DiskState {
         Ok(entries.collect())
     }
 
-    pub(super) fn sync_dir(&mut self, path: &Path) -> io::Result<()> {
-        self.alive()?;
-        let ino = self.tree.find(path)?;
-        self.tree.dir(ino)?;
+    pub(super) fn sync_dir(&mut self, ino: Ino, path: &Path, id: SyncId) -> io::Result<()> {
         self.op()?;
         self.stats.dir_syncs += 1;
         match self.take_fault(SYNC_FAULTS, path) {
@@ -399,7 +396,7 @@ impl DiskState {
             self.tree.sync_dir_partly(ino, &mut self.rng);
             return Err(crash);
         }
-        self.tree.sync_dir(ino)?;
+        self.tree.sync_dir(ino, id)?;
         self.op()
     }
 
@@ -526,7 +523,7 @@ impl DiskState {
         outcome
     }
 
-    pub(super) fn sync_file(&mut self, ino: Ino, path: &Path) -> io::Result<()> {
+    pub(super) fn sync_file(&mut self, ino: Ino, path: &Path, id: SyncId) -> io::Result<()> {
         self.op()?;
         self.stats.syncs += 1;
         if let Some(fault) = self.take_fault(SYNC_FAULTS, path) {
@@ -545,7 +542,7 @@ impl DiskState {
             self.tree.file_mut(ino)?.sync_partly(&mut self.rng);
             return Err(crash);
         }
-        self.tree.file_mut(ino)?.sync();
+        self.tree.file_mut(ino)?.complete_sync(id);
         self.op()
     }
 

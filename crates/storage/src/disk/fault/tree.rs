@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Component, Path, PathBuf};
 
-use super::content::Content;
+use super::content::{Content, SyncId};
 use super::rng::Rng;
 
 /// Number of an inode.
@@ -28,6 +28,17 @@ pub(super) struct Directory {
     pub(super) cache: BTreeMap<String, Ino>,
     /// The entries that are durable on the device.
     dev: BTreeMap<String, Ino>,
+    /// The entries at the start of each running sync, unless a later one has already ended.
+    syncs: BTreeMap<SyncId, BTreeMap<String, Ino>>,
+}
+
+/// A rename that is not durable yet.
+#[derive(Clone, Debug)]
+struct Rename {
+    from: Key,
+    to: Key,
+    /// The first sync that started after it.
+    next_sync: SyncId,
 }
 
 /// A file or a directory.
@@ -46,7 +57,8 @@ pub(super) struct Tree {
     /// Inodes with no name visible to the process. Except during a power loss, only these can be
     /// freed.
     unnamed: BTreeSet<Ino>,
-    renames: Vec<(Key, Key)>,
+    renames: Vec<Rename>,
+    next_sync: SyncId,
     next: Ino,
 }
 
@@ -57,6 +69,7 @@ impl Tree {
             handles: BTreeMap::new(),
             unnamed: BTreeSet::new(),
             renames: Vec::new(),
+            next_sync: 0,
             next: ROOT + 1,
         }
     }
@@ -183,16 +196,44 @@ impl Tree {
         if self.renames.len() == MAX_PENDING_RENAMES {
             self.renames.remove(0);
         }
-        self.renames.push((from, to));
+        let next_sync = self.next_sync;
+        self.renames.push(Rename {
+            from,
+            to,
+            next_sync,
+        });
         Ok(())
     }
 
-    /// Makes a directory's entries durable.
-    pub(super) fn sync_dir(&mut self, ino: Ino) -> io::Result<()> {
+    /// Notes what a sync of a file or a directory must make durable.
+    pub(super) fn begin_sync(&mut self, ino: Ino) -> io::Result<SyncId> {
+        let id = self.next_sync;
+        self.next_sync += 1;
+        match self.nodes.get_mut(&ino).ok_or(ErrorKind::NotFound)? {
+            Node::File(file) => file.begin_sync(id),
+            Node::Dir(dir) => drop(dir.syncs.insert(id, dir.cache.clone())),
+        }
+        Ok(id)
+    }
+
+    /// Forgets a sync, whether or not it has completed.
+    pub(super) fn end_sync(&mut self, ino: Ino, id: SyncId) {
+        match self.nodes.get_mut(&ino) {
+            Some(Node::File(file)) => file.abandon_sync(id),
+            Some(Node::Dir(dir)) => drop(dir.syncs.remove(&id)),
+            None => {}
+        }
+    }
+
+    /// Makes a directory's entries durable as they were at the start of the sync.
+    pub(super) fn sync_dir(&mut self, ino: Ino, id: SyncId) -> io::Result<()> {
         let dir = self.dir_mut(ino)?;
-        dir.dev = dir.cache.clone();
+        if let Some(entries) = dir.syncs.remove(&id) {
+            dir.dev = entries;
+            dir.syncs = dir.syncs.split_off(&id);
+        }
         self.renames
-            .retain(|(from, to)| from.0 != ino && to.0 != ino);
+            .retain(|rename| rename.next_sync > id || rename.from.0 != ino && rename.to.0 != ino);
         if !self.unnamed.is_empty() {
             self.collect();
         }
@@ -260,8 +301,14 @@ impl Tree {
         }
     }
 
-    /// Closes all handles when the process dies.
+    /// Closes all handles and abandons all syncs when the process dies.
     pub(super) fn close_all(&mut self) {
+        for node in self.nodes.values_mut() {
+            match node {
+                Node::File(file) => file.abandon_syncs(),
+                Node::Dir(dir) => dir.syncs.clear(),
+            }
+        }
         self.handles.clear();
         self.collect();
     }
@@ -309,7 +356,7 @@ impl Tree {
                 groups.push(vec![(ino, name)]);
             }
         }
-        for (from, to) in &self.renames {
+        for Rename { from, to, .. } in &self.renames {
             let (Some(&a), Some(&b)) = (group_of.get(from), group_of.get(to)) else {
                 continue;
             };
@@ -340,7 +387,8 @@ impl Tree {
         live.insert(ROOT);
         while let Some(ino) = open.pop() {
             if let Some(Node::Dir(dir)) = self.nodes.get(&ino) {
-                for &inner in dir.cache.values().chain(dir.dev.values()) {
+                let versions = [&dir.cache, &dir.dev].into_iter().chain(dir.syncs.values());
+                for &inner in versions.flat_map(BTreeMap::values) {
                     if live.insert(inner) {
                         open.push(inner);
                     }
@@ -365,10 +413,13 @@ impl Directory {
 
     /// Makes one entry durable.
     fn persist(&mut self, name: &str) {
-        match self.cache.get(name) {
-            Some(&ino) => self.dev.insert(name.to_owned(), ino),
-            None => self.dev.remove(name),
-        };
+        // A running sync must not bring back the older entry.
+        for entries in self.syncs.values_mut().chain([&mut self.dev]) {
+            match self.cache.get(name) {
+                Some(&ino) => entries.insert(name.to_owned(), ino),
+                None => entries.remove(name),
+            };
+        }
     }
 }
 

@@ -46,6 +46,7 @@ pub(super) async fn run(context: &Context, cluster: &mut Cluster) {
         ),
         partition(context, &hosts),
         fill_disks(context),
+        write_back(context),
         degrade(
             context,
             Feature::WrongClock,
@@ -138,6 +139,15 @@ async fn crash(context: &Context, member: &mut Member) {
                     .inspect_err(|error| assert!(context.has(Feature::FullDisks), "{error}"))
             })
             .await;
+        }
+    }
+}
+
+/// Writes dirty sectors as the kernel does, so that a power loss can leave a version that was never synced.
+async fn write_back(context: &Context) {
+    while context.has(Feature::Crashes) && wait(0..=500).await {
+        for disk in context.disks.borrow().values() {
+            disk.writeback(rand::random_range(0..32));
         }
     }
 }
