@@ -16,7 +16,7 @@ mod threads;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 use timberline_runtime::sync::{Mutex, RwLock};
 use uuid::Uuid;
@@ -60,7 +60,6 @@ pub(crate) struct Inner {
     /// Synced group commits that wait for an earlier one. Held while any is finished.
     pub(crate) finishing: Mutex<BTreeMap<u64, GroupCommit>>,
     pub(crate) external: Mutex<Option<Arc<ExternalJournal>>>,
-    pub(crate) allows_grouped_syncs: AtomicBool,
     pub(crate) checkpoints: Mutex<Checkpoints>,
     /// Obsolete segments that could not be deleted.
     pub(crate) undeleted: Mutex<Vec<std::path::PathBuf>>,

@@ -139,9 +139,8 @@ impl Reconciler {
         self.has_new_formats = true;
         let store = self.replicas.store.clone();
         store.allow_incremental_tables();
-        store.allow_grouped_syncs();
         // Version 0.1.0 ignores a level that it does not support, but not a newer identity file.
-        let exclusion = timberline_runtime::spawn_blocking(move || store.exclude_older_releases());
+        let exclusion = timberline_runtime::spawn_blocking(move || store.allow_grouped_syncs());
         if let Ok(Err(error)) = exclusion.await {
             tracing::warn!(%error, "older releases can still open the data directory");
         }

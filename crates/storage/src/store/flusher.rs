@@ -7,7 +7,6 @@
 mod grouped;
 mod policy;
 
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use timberline_runtime::sync::mpsc::Sender;
@@ -18,7 +17,7 @@ use self::policy::{Policy, Sample};
 use crate::free_memory::{self, RELEASE_INTERVAL};
 use crate::raft::scheduler::Probe;
 use crate::store::Store;
-use crate::store::group_commit::{GroupCommit, IN_FLIGHT_MAX};
+use crate::store::group_commit::{GroupCommit, IN_FLIGHT_MAX, JournalMode};
 use crate::store::threads::{OptionalTask, Sync};
 
 /// How long the journal is idle before it writes a closing mark, which proves that the last group
@@ -50,7 +49,7 @@ struct Schedule {
     waits_for_ring: bool,
     /// See [`Sample::frame_bytes`].
     frame_bytes: u64,
-    grouped: Option<GroupedSyncs>,
+    grouped: GroupedSyncs,
 }
 
 enum Wakeup {
@@ -69,7 +68,7 @@ impl Flusher {
             overlap_at: None,
             waits_for_ring: false,
             frame_bytes: 0,
-            grouped: None,
+            grouped: GroupedSyncs::default(),
         };
         Flusher {
             store,
@@ -109,12 +108,17 @@ impl Flusher {
             let frame_bytes = std::mem::take(&mut schedule.frame_bytes);
             let (fastest, delay) = self.store.shared().budget.latency();
             let spacing = fastest.max(interval) / IN_FLIGHT_MAX as u32 + DELAY_FACTOR * delay;
-            let overlaps = fastest > interval / 2 && schedule.grouped.is_none();
+            let is_grouping = commit.mode == JournalMode::Grouping;
+            let overlaps = fastest > interval / 2 && !is_grouping;
             schedule.overlap_at = overlaps.then_some(started + spacing);
             if overlaps {
                 held = None;
                 self.commit(commit, frame_bytes, None);
-            } else if self.commit(commit, frame_bytes, schedule.grouped.as_mut()) {
+            } else if self.commit(
+                commit,
+                frame_bytes,
+                is_grouping.then_some(&mut schedule.grouped),
+            ) {
                 schedule.next_at = started + interval;
             }
         }
@@ -146,20 +150,30 @@ impl Flusher {
         }
     }
 
+    /// Switches to the mode that the policy prefers, if possible. Returns whether the journal is grouping.
+    fn follow_policy(&self, schedule: &mut Schedule) -> bool {
+        let is_grouping = self.store.inner.journal.lock().mode == JournalMode::Grouping;
+        let should_group = self.policy.lock().prefers_grouped_syncs();
+        if should_group == is_grouping || self.store.set_grouped_syncs(should_group).is_err() {
+            return is_grouping;
+        }
+        tracing::debug!(
+            groups_syncs = should_group,
+            "changed how small appends are synced"
+        );
+        // This ends the threads of the last period of grouped syncs.
+        schedule.grouped = GroupedSyncs::default();
+        should_group
+    }
+
     fn await_start(&self, schedule: &mut Schedule) {
         let store = &self.store;
-        let groups_syncs = self.policy.lock().groups_syncs();
-        if groups_syncs != schedule.grouped.is_some()
-            && store.set_grouped_syncs(groups_syncs).is_ok()
-        {
-            tracing::debug!(groups_syncs, "changed how small appends are synced");
-            schedule.grouped = groups_syncs.then(GroupedSyncs::default);
-        }
+        let is_grouping = self.follow_policy(schedule);
         timberline_runtime::thread::sleep(
             schedule.next_at.saturating_duration_since(Instant::now()),
         );
-        if let Some(grouped) = &schedule.grouped {
-            grouped.await_frames(store);
+        if is_grouping {
+            schedule.grouped.await_frames(store);
         }
         let mut journal = store.inner.journal.lock();
         while journal.synced_seq < journal.seq && store.shared().poisoned().is_none() {
@@ -203,6 +217,7 @@ impl Flusher {
         let (store, budget) = (&self.store, &self.store.shared().budget);
         let (started, held_bytes) = (Instant::now(), store.held_bytes());
         let (seq, written_bytes, logs) = (commit.seq(), commit.size_bytes(), commit.logs());
+        let mode = commit.mode;
         let result = budget.sync(written_bytes, || match &mut grouped {
             Some(grouped) => grouped.run(store, &commit),
             None => store.run_group_commit(&commit).map(|()| started.elapsed()),
@@ -237,7 +252,7 @@ impl Flusher {
             written_bytes,
             logs,
         };
-        if store.inner.allows_grouped_syncs.load(Ordering::Relaxed) {
+        if mode != JournalMode::Compatible {
             self.policy.lock().observe(sample, budget.latency().0);
         }
         is_busy

@@ -1,6 +1,21 @@
 //! Group commit in three steps: begin, run and finish. The threads of [`crate::Running`] drive the
 //! steps in production; seeded tests interleave them.
 //!
+//! A frame is written to its segment's page cache at once, and becomes durable in one of three ways:
+//!
+//! ```text
+//! copy           journal:  [write the frames, sync]                      ─► durable
+//!                segment:  synced by a later checkpoint
+//!
+//! grouped sync   journal:  [write their range, sync] ─┬─► durable
+//!                segment:  [sync] ────────────────────┘
+//!
+//! direct sync    segment:  [sync] ─► journal: [write the new end, sync]  ─► durable
+//! ```
+//!
+//! The choice is made for each segment by the bytes that it has pending: few are copied, and many get a direct
+//! sync. Those between get a grouped sync in [`JournalMode::Grouping`], and are copied otherwise.
+//!
 //! Lock order: finishing → journal → checkpoints, and journal → log state → log segments → queue.
 //!
 //! Invariants (ADR 0067):
@@ -43,6 +58,19 @@ const GROUPED_SYNCS_MAX: usize = 32;
 /// because it takes a request and writes a page again.
 const GROUPED_SYNC_DIVISOR: u64 = 8;
 
+/// Whether group commits use grouped syncs, whose journal record older releases cannot read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum JournalMode {
+    /// They copy, because the cluster's feature level permits nothing else. Every start begins here.
+    Compatible,
+    /// They copy, because the identity file does not exclude older releases yet.
+    Upgrading,
+    /// They copy, which has the lowest latency.
+    Copying,
+    /// They use grouped syncs, which carry more while the disk is saturated.
+    Grouping,
+}
+
 /// The journal's state.
 #[derive(Debug)]
 pub(crate) struct Journal {
@@ -55,8 +83,7 @@ pub(crate) struct Journal {
     pub(crate) synced_seq: u64,
     /// The position after the group commit `synced_seq`.
     pub(crate) synced_head: u64,
-    /// Whether new group commits use grouped syncs. `None` until the identity file permits them.
-    pub(crate) groups_syncs: Option<bool>,
+    pub(crate) mode: JournalMode,
     /// The last group commit that may contain replica removals.
     pub(crate) removal_seq: u64,
     /// Whether the last group commit was a closing mark, which only proves that its predecessor was
@@ -91,6 +118,8 @@ pub struct GroupCommit {
     at: u64,
     seq: u64,
     closing: bool,
+    /// The mode in which it was built.
+    pub(crate) mode: JournalMode,
     writer: Arc<Writer>,
     grouped: Vec<DirectSync>,
     bytes: Vec<u8>,
@@ -176,35 +205,14 @@ impl Work {
 }
 
 impl Store {
-    /// Lets the flushers choose grouped syncs, whose journal record older releases cannot read.
-    pub fn allow_grouped_syncs(&self) {
-        self.inner
-            .allows_grouped_syncs
-            .store(true, Ordering::Relaxed);
-    }
-
-    /// Sets whether later group commits sync busy segments instead of copying their frames. A running
-    /// store decides this itself.
+    /// Lets the flushers choose grouped syncs. Raises the version of the identity file, so that releases
+    /// without them refuse the directory. Blocking.
     ///
     /// # Errors
     /// The identity file cannot be written. Unless a resource is short, that poisons the directory.
-    pub fn set_grouped_syncs(&self, enabled: bool) -> Result<()> {
-        if !enabled && self.inner.journal.lock().groups_syncs.is_none() {
-            return Ok(());
-        }
-        self.exclude_older_releases()?;
-        self.inner.journal.lock().groups_syncs = Some(enabled);
-        Ok(())
-    }
-
-    /// Raises the version of the identity file, so that releases without grouped syncs refuse the
-    /// directory.
-    ///
-    /// # Errors
-    /// The identity file cannot be written. Unless a resource is short, that poisons the directory.
-    pub fn exclude_older_releases(&self) -> Result<()> {
-        let is_first = self.inner.journal.lock().groups_syncs.is_none();
-        if is_first && self.external_journal().is_none() {
+    pub fn allow_grouped_syncs(&self) -> Result<()> {
+        let mode = self.change_journal_mode(JournalMode::Compatible, JournalMode::Upgrading);
+        if mode == JournalMode::Upgrading && self.external_journal().is_none() {
             let identity = Identity {
                 directory: self.directory_id(),
                 journal: JournalFormat::WithGroupedSyncs,
@@ -214,8 +222,32 @@ impl Store {
                 written => self.shared().fatal(written)?,
             }
         }
-        self.inner.journal.lock().groups_syncs.get_or_insert(false);
+        self.change_journal_mode(JournalMode::Upgrading, JournalMode::Copying);
         Ok(())
+    }
+
+    /// Sets whether later group commits sync busy segments instead of copying their frames. A running
+    /// store decides this itself.
+    ///
+    /// # Errors
+    /// See [`Store::allow_grouped_syncs`].
+    pub fn set_grouped_syncs(&self, enabled: bool) -> Result<()> {
+        if enabled {
+            self.allow_grouped_syncs()?;
+            self.change_journal_mode(JournalMode::Copying, JournalMode::Grouping);
+        } else {
+            self.change_journal_mode(JournalMode::Grouping, JournalMode::Copying);
+        }
+        Ok(())
+    }
+
+    /// Changes the mode if it is `from`, and returns the current one.
+    fn change_journal_mode(&self, from: JournalMode, to: JournalMode) -> JournalMode {
+        let mut journal = self.inner.journal.lock();
+        if journal.mode == from {
+            journal.mode = to;
+        }
+        journal.mode
     }
 
     /// Whether those in flight leave room for another group commit.
@@ -249,7 +281,7 @@ impl Store {
             frames: usable.min(free.saturating_sub(reserve)),
             total: usable,
             direct_from,
-            grouped_from: match journal.groups_syncs == Some(true) {
+            grouped_from: match journal.mode == JournalMode::Grouping {
                 true => direct_from / GROUPED_SYNC_DIVISOR,
                 false => u64::MAX,
             },
@@ -276,8 +308,9 @@ impl Store {
         journal.direct_running += work.direct.len();
         journal.direct_bytes += grouped.iter().map(DirectSync::size_bytes).sum::<u64>();
         let empty = builder.is_empty();
-        let idle = empty && in_flight_bytes == 0 && journal.direct_running == 0;
-        if empty && !(closing && idle && !journal.closed && usable > 0) {
+        let is_idle = in_flight_bytes == 0 && journal.direct_running == 0;
+        let needs_closing_mark = closing && is_idle && !journal.closed;
+        if empty && !(needs_closing_mark && usable > 0) {
             journal.scratch = builder.into_scratch();
             return work;
         }
@@ -290,6 +323,7 @@ impl Store {
             at: journal.head,
             seq: journal.seq,
             closing: empty,
+            mode: journal.mode,
             writer: journal.ring.writer().clone(),
             grouped,
             contributions,

@@ -54,7 +54,7 @@ use crate::raft::scheduler::Scheduler;
 use crate::store::checkpoint::Checkpoints;
 use crate::store::erase::Erasure;
 use crate::store::external::ExternalJournal;
-use crate::store::group_commit::{Journal, JournalCounters};
+use crate::store::group_commit::{Journal, JournalCounters, JournalMode};
 use crate::store::{Inner, Opened, Store};
 use files::Listing;
 use format::{Identity, JournalFormat};
@@ -312,7 +312,6 @@ fn assemble(
             logs: RwLock::new(logs),
             undeleted: Mutex::default(),
             finishing: Mutex::default(),
-            allows_grouped_syncs: false.into(),
             external: Mutex::new(found.external.map(Arc::new)),
             recovered_group_commit: found.scan.seq,
             counters: JournalCounters {
@@ -327,7 +326,7 @@ fn assemble(
                 seq: found.scan.seq,
                 synced_seq: found.scan.seq,
                 synced_head: head,
-                groups_syncs: None,
+                mode: JournalMode::Compatible,
                 removal_seq: 0,
                 closed: true,
                 direct_running: 0,

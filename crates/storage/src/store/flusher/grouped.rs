@@ -20,7 +20,7 @@ const ENOUGH_BYTES: u64 = 2 << 20;
 
 type Task = (DirectSync, Sender<Result<()>>);
 
-/// Exists while group commits use grouped syncs. Its threads end when it is dropped.
+/// The state of one period of grouped syncs. Its threads start on demand, and end when it is dropped.
 #[derive(Debug, Default)]
 pub(super) struct GroupedSyncs {
     threads: Vec<(Sender<Task>, timberline_runtime::thread::JoinHandle<()>)>,

@@ -100,16 +100,17 @@ impl Policy {
         }
     }
 
-    pub(super) fn groups_syncs(&self) -> bool {
+    pub(super) fn prefers_grouped_syncs(&self) -> bool {
         matches!(self.state, State::Trial { .. } | State::Grouped { .. })
     }
 
     pub(super) fn observe(&mut self, sample: Sample, fastest: Duration) {
         if sample.started >= self.last_end + JOURNAL_PERIOD {
-            // The next load may be of another kind.
+            // A load that follows a pause may have other batch sizes or partitions, so the rates and the
+            // comparison of the earlier one are discarded.
             *self = Policy::new(sample.started);
         }
-        let length = if self.groups_syncs() {
+        let length = if self.prefers_grouped_syncs() {
             GROUPED_PERIOD
         } else {
             JOURNAL_PERIOD
@@ -185,7 +186,10 @@ mod tests {
         let (end, mut grouped, mut changes) =
             (policy.last_end + 1000 * seconds * MS, Duration::ZERO, 0);
         while policy.last_end < end {
-            let (was_grouped, started) = (policy.groups_syncs(), policy.last_end + pause_ms * MS);
+            let (was_grouped, started) = (
+                policy.prefers_grouped_syncs(),
+                policy.last_end + pause_ms * MS,
+            );
             let ended = started + times[usize::from(was_grouped)] * MS;
             grouped += u32::from(was_grouped) * (ended - policy.last_end);
             policy.observe(
@@ -198,7 +202,7 @@ mod tests {
                 },
                 MS,
             );
-            changes += u32::from(policy.groups_syncs() != was_grouped);
+            changes += u32::from(policy.prefers_grouped_syncs() != was_grouped);
         }
         (grouped.as_secs(), changes)
     }
@@ -228,7 +232,7 @@ mod tests {
     fn the_journal_returns_when_the_load_falls() {
         let mut policy = Policy::new(Instant::now());
         run(&mut policy, 200, 12, [9, 5], 3);
-        assert!(policy.groups_syncs());
+        assert!(policy.prefers_grouped_syncs());
         let (grouped_s, changes) = run(&mut policy, 60, 12, [1, 5], 30);
         assert!(grouped_s <= 2 && changes == 1);
     }
