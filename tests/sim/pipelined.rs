@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use timberline_consensus::NodeId;
 use timberline_record::{Batch, ProducerStamp};
-use timberline_replica::{Rejection, WriteOptions};
+use timberline_replica::{Rejection, WriteOptions, WriteOrigin};
 use timberline_storage::SequenceCheck;
 
 use crate::checker::{Check, ensure};
@@ -249,7 +249,7 @@ impl World {
             return Ok(());
         }
         let options = WriteOptions {
-            pipelined: true,
+            origin: WriteOrigin::Pipelined,
             ..WriteOptions::default()
         };
         let waiter = Waiter::Pipelined { at, number };

@@ -82,9 +82,10 @@ pub use server::{Descriptors, RunningNode, Start, listener_tls};
 pub use session::audit::Change as AuditedChange;
 pub use session::{
     Call, Caller, Deferred, EpochEnd, Epochs, Flow, Isolation, LockedRecords, Member, MemberEvent,
-    MetadataRetry, Next, Operation, OutgoingRecord, Overview, PendingScram, Prepared, ProduceMode,
+    MetadataRetry, Next, Operation, OutgoingRecord, Overview, PendingScram, Prepared,
     ProducerIdentity, QueueFetch, QueueHeartbeat, QueueLimits, QueueWorker, QueuedCommit,
-    ReadOptions, Reader, ReplyTo, Resource, Session, TransactionEnd, Via, Watch,
+    ReadOptions, Reader, ReplyTo, Resource, Session, Submission, TransactionEnd, Via, Watch,
+    WriteOrigin,
 };
 pub use timberline_state::transactions::api::{
     ListFilter as ListedTransactions, State as TransactionState, View as TransactionView,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use timberline_consensus::NodeId;
 use timberline_record::Batch;
-use timberline_replica::WriteOptions;
+use timberline_replica::{WriteOptions, WriteOrigin};
 use timberline_state::transactions::api::{
     Identity, Input, Participant, TransactionRejection, TransactionResponse,
 };
@@ -81,8 +81,7 @@ impl World {
             None => return self.register_participant(sent),
         };
         let options = WriteOptions {
-            pipelined: true,
-            registered: Some(number),
+            origin: WriteOrigin::InTransaction(number),
             ..WriteOptions::default()
         };
         let waiter = Waiter::Transactional {

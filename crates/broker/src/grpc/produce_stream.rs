@@ -13,7 +13,7 @@ use std::time::Instant;
 use futures::{Stream, TryFutureExt};
 use prost::Message;
 use timberline_node::{
-    AckSink, ActiveCall, BatchAck, Deferred, Flow, ProduceMode, ReplyTo, Session,
+    AckSink, ActiveCall, BatchAck, Deferred, Flow, ReplyTo, Session, Submission, WriteOrigin,
 };
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
@@ -32,9 +32,6 @@ use super::{Requests, inbound_error};
 const IN_FLIGHT_PER_PARTITION: i32 = 5;
 /// Maximum messages processed before yielding to other tasks.
 const MESSAGES_PER_POLL: usize = 32;
-
-/// The future that validates and submits a batch, if its topic needs one.
-type Validation = Option<Deferred<()>>;
 
 enum Phase {
     /// The stream accepts only the initial hello message.
@@ -63,7 +60,7 @@ pub(super) struct ProduceStream<I> {
     paused: Option<Pin<Box<Sleep>>>,
     /// A batch whose schemas are being validated, or that fails permanently unless the local
     /// metadata is stale. Reading pauses until that is known.
-    deferred: Option<(ProduceBatch, Deferred<Validation>)>,
+    deferred: Option<(ProduceBatch, Deferred<Submission>)>,
     joining: PendingJoins,
     draining: Pin<Box<dyn Future<Output = ()> + Send>>,
     drained: bool,
@@ -163,12 +160,12 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
             self.paused = Some(Box::pin(tokio::time::sleep(pause)));
         }
         if message.transactional_id.is_empty() {
-            return self.submit(message, ProduceMode::Sequential);
+            return self.submit(message, WriteOrigin::Sequential);
         }
         let bytes = message.batch.len() as u64;
         match self.joining.admit(&self.session, message) {
             Ok(Some((message, number))) => {
-                self.submit(message, ProduceMode::InTransaction(number));
+                self.submit(message, WriteOrigin::InTransaction(number));
             }
             Ok(None) => {
                 self.in_flight += 1;
@@ -183,17 +180,17 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
         self.in_flight -= 1;
         self.in_flight_bytes -= message.batch.len() as u64;
         match number {
-            Ok(number) => self.submit(message, ProduceMode::InTransaction(number)),
+            Ok(number) => self.submit(message, WriteOrigin::InTransaction(number)),
             Err(error) => self.reject(message, &error),
         }
     }
 
-    fn submit(&mut self, message: ProduceBatch, mode: ProduceMode) {
-        let result = produce(&self.session, &self.sink, &message, mode);
+    fn submit(&mut self, message: ProduceBatch, origin: WriteOrigin) {
+        let result = produce(&self.session, &self.sink, &message, origin);
         let retry = result.as_ref().err().and_then(|error| {
             let (sink, message) = (Arc::clone(&self.sink), message.clone());
             self.session.retry_if_stale(error, move |session| {
-                produce(session, &sink, &message, mode)
+                produce(session, &sink, &message, origin)
             })
         });
         match retry {
@@ -202,13 +199,16 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
         }
     }
 
-    fn submitted(&mut self, message: ProduceBatch, result: Result<Validation, ApiError>) {
+    fn submitted(&mut self, message: ProduceBatch, result: Result<Submission, ApiError>) {
         match result {
             Err(error) => self.reject(message, &error),
-            Ok(Some(validation)) => {
-                self.deferred = Some((message, Box::pin(validation.map_ok(|()| None))))
+            Ok(Submission::Validating(validation)) => {
+                self.deferred = Some((
+                    message,
+                    Box::pin(validation.map_ok(|()| Submission::Submitted)),
+                ))
             }
-            Ok(None) => {
+            Ok(Submission::Submitted) => {
                 self.in_flight += 1;
                 self.in_flight_bytes += message.batch.len() as u64;
             }
@@ -245,14 +245,14 @@ fn produce(
     session: &Session,
     sink: &Arc<AckSink>,
     message: &ProduceBatch,
-    mode: ProduceMode,
-) -> Result<Validation, ApiError> {
+    origin: WriteOrigin,
+) -> Result<Submission, ApiError> {
     let reply = ReplyTo::Stream(sink, message.correlation_id);
     session.produce(
         &message.topic_id,
         message.partition,
         message.batch.clone(),
-        mode,
+        origin,
         reply,
     )
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use timberline_kafka::messages::{init_producer_id, produce};
 use timberline_kafka::{Code, Head, frame};
 use timberline_node::{
-    Epochs, Flow, MetadataRetry, Operation, Outcome as Written, ProduceMode, ReplyTo, Resource,
+    Epochs, Flow, MetadataRetry, Operation, Outcome as Written, ReplyTo, Resource, Submission,
+    WriteOrigin,
 };
 use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
@@ -106,24 +107,28 @@ pub(super) async fn begin(
         for (name, topic_id, parts) in topics {
             let mut responses = Vec::with_capacity(parts.len());
             for (index, part) in parts {
+                // `None` if the outcome is unknown.
                 let written = match part {
-                    Ok(written) => tokio::time::timeout_at(deadline, written).await,
+                    Ok(written) => tokio::time::timeout_at(deadline, written)
+                        .await
+                        .ok()
+                        .and_then(Result::ok),
                     Err(code) => {
                         failed = true;
                         responses.push(error_response(index, code, None));
                         continue;
                     }
                 };
-                written_locally |= matches!(written, Ok(Ok(Ok(_))));
+                written_locally |= matches!(written, Some(Ok(_)));
                 responses.push(match written {
-                    Ok(Ok(Ok(acked))) => produce::PartitionProduceResponse {
+                    Some(Ok(acked)) => produce::PartitionProduceResponse {
                         index,
                         base_offset: acked.base_offset,
                         log_append_time_ms: acked.log_append_time_ms.unwrap_or(-1),
                         log_start_offset: acked.log_start,
                         ..produce::PartitionProduceResponse::default()
                     },
-                    Ok(Ok(Err(cause))) => {
+                    Some(Err(cause)) => {
                         failed = true;
                         if error::code(&cause) == Code::NotLeaderOrFollower {
                             led_elsewhere = true;
@@ -132,7 +137,7 @@ pub(super) async fn begin(
                         client.add_leader_endpoint(&cause, &mut response.node_endpoints);
                         error_response(index, code(&cause, version), Some(&cause))
                     }
-                    Ok(Err(_)) | Err(_) => {
+                    None => {
                         failed = true;
                         error_response(index, Code::RequestTimedOut, None)
                     }
@@ -265,19 +270,20 @@ impl BatchTarget<'_> {
                 true => session.topic_id(self.name).unwrap_or_default(),
                 false => self.id,
             };
-            let sending = self.produce_mode(client, id, &batch, deadline).await?;
+            let origin = self.write_origin(client, id, &batch, deadline).await?;
             let (sender, written) = oneshot::channel();
             let reply_to = ReplyTo::Call(sender);
             let taken = session.produce(
                 id.as_bytes(),
                 self.partition,
                 batch.clone(),
-                sending,
+                origin,
                 reply_to,
             );
             let taken = match taken {
-                Ok(Some(validation)) => validation.await,
-                taken => taken.map(drop),
+                Ok(Submission::Validating(validation)) => validation.await,
+                Ok(Submission::Submitted) => Ok(()),
+                Err(cause) => Err(cause),
             };
             let Err(cause) = taken else {
                 return Ok(written);
@@ -300,27 +306,27 @@ impl BatchTarget<'_> {
 
     /// Determines a batch's transaction, if any. Reading from the client pauses while the
     /// coordinator is queried.
-    async fn produce_mode(
+    async fn write_origin(
         &self,
         client: &Client,
         topic: Uuid,
         batch: &[u8],
         deadline: Instant,
-    ) -> Result<ProduceMode, Code> {
+    ) -> Result<WriteOrigin, Code> {
         let header = BatchHeader::decode(batch).ok();
         let header = header.filter(BatchHeader::is_transactional);
         let (Some(id), Some(header)) = (self.transaction, header) else {
-            return Ok(ProduceMode::Pipelined);
+            return Ok(WriteOrigin::Pipelined);
         };
-        let sending = match epochs(self.version) {
-            Epochs::PerTransaction => ProduceMode::InTransaction,
-            Epochs::PerProducer => ProduceMode::InTransactionV1,
+        let origin = match epochs(self.version) {
+            Epochs::PerTransaction => WriteOrigin::InTransaction,
+            Epochs::PerProducer => WriteOrigin::InTransactionV1,
         };
         let target = (topic, self.partition);
         let session = &client.session;
         let known = session.known_transaction_of(id, topic, self.partition, &header);
         if let Ok(Some(number)) = known {
-            return Ok(sending(number));
+            return Ok(origin(number));
         }
         let number = match self
             .joined
@@ -334,7 +340,7 @@ impl BatchTarget<'_> {
                     .number
             }
         };
-        number.map(sending)
+        number.map(origin)
     }
 }
 

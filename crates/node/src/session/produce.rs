@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::future::Either;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::{Batch, Limits, TimestampType};
-use timberline_replica::WriteOptions;
+use timberline_replica::{DelayCheck, WriteOptions, WriteOrigin};
 use timberline_state::topic::config::TopicConfig;
 use timberline_storage::SequenceCheck;
 use tokio::sync::oneshot;
@@ -33,43 +33,18 @@ pub enum ReplyTo<'a> {
     Call(oneshot::Sender<Outcome>),
 }
 
-/// How a producer sends batches, which determines how sequence gaps are handled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProduceMode {
-    /// The producer resends rejected batches before any others. Sequence gaps and unknown producers
-    /// are reported as errors.
-    Sequential,
-    /// The producer pipelines batches, as Kafka clients do. Batches after a rejected one are
-    /// rejected too. The producer may continue if its state has expired or the topic is new.
-    Pipelined,
-    /// Like [`ProduceMode::Pipelined`], in the transaction whose number [`Session::transaction_of`]
-    /// returned.
-    InTransaction(i32),
-    /// As [`ProduceMode::InTransaction`], in version 1 of Kafka's transaction protocol, where
-    /// sequences continue from one transaction to the next.
-    InTransactionV1(i32),
-    /// The producer copies another log. Each batch is written at its own base offset and may
-    /// contain offset gaps.
-    AtOriginalOffset,
-}
-
-impl ProduceMode {
-    fn transaction(self) -> Option<i32> {
-        match self {
-            ProduceMode::InTransaction(number) | ProduceMode::InTransactionV1(number) => {
-                Some(number)
-            }
-            ProduceMode::Sequential | ProduceMode::Pipelined | ProduceMode::AtOriginalOffset => {
-                None
-            }
-        }
-    }
+/// What [`Session::produce`] has done with a batch that it has not rejected.
+#[must_use]
+pub enum Submission {
+    /// The shard has the batch.
+    Submitted,
+    /// The topic validates schemas. This future does that and then submits the batch. It must complete
+    /// before the client's next batch.
+    Validating(Deferred<()>),
 }
 
 impl Session {
-    /// Submits a client's batch. On `Ok`, the result is delivered later to the given destination.
-    /// If the topic validates schemas, the batch is submitted by the returned future instead, which
-    /// must complete before the client's next batch.
+    /// Submits a client's batch. Its result is delivered later to the given destination.
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `NOT_LEADER`, `NO_LEADER`, `OVERLOADED`; for an
@@ -80,9 +55,9 @@ impl Session {
         topic_id: &[u8],
         partition: i32,
         batch: Bytes,
-        mode: ProduceMode,
+        origin: WriteOrigin,
         reply_to: ReplyTo<'_>,
-    ) -> Result<Option<Deferred<()>>, ApiError> {
+    ) -> Result<Submission, ApiError> {
         let node = &self.node;
         let arrived = node.tracing.arrived();
         let topic = self.topic_by_id(Operation::Write, topic_id)?;
@@ -92,14 +67,14 @@ impl Session {
         ) {
             // Let the shard decide: it learns of leadership first, and remembers rejected batches.
             (Err(reason), Some(hosted))
-                if mode != ProduceMode::Sequential && reason.reason == Some(Reason::NoLeader) =>
+                if origin != WriteOrigin::Sequential && reason.reason == Some(Reason::NoLeader) =>
             {
                 hosted
             }
             (led, _) => led?,
         };
         let config = topic.config.load();
-        let batch = check_batch(node, &config, batch, mode)?;
+        let batch = check_batch(node, &config, batch, origin)?;
         let had_time = node.clock.is_agreed();
         let target = match config.delivery.target.is_some() || topic.is_delivery_target() {
             true => self.admit_delayed(&topic, &partition, &batch)?,
@@ -115,18 +90,18 @@ impl Session {
                 arrived,
                 &topic,
                 &partition,
-                (batch, mode),
+                (batch, origin),
                 had_time,
                 reply_to,
             )
-            .map(|()| None);
+            .map(|()| Submission::Submitted);
         }
         let node = Arc::clone(node);
         let destination = match reply_to {
             ReplyTo::Stream(sink, number) => Either::Left((Arc::clone(sink), number)),
             ReplyTo::Call(sender) => Either::Right(sender),
         };
-        Ok(Some(Box::pin(async move {
+        Ok(Submission::Validating(Box::pin(async move {
             node.registry
                 .validate_batch(target.as_ref().unwrap_or(&topic), &partition, &batch)
                 .await?;
@@ -139,7 +114,7 @@ impl Session {
                 arrived,
                 &topic,
                 &partition,
-                (batch, mode),
+                (batch, origin),
                 had_time,
                 reply_to,
             )
@@ -190,7 +165,7 @@ pub(super) fn submit(
     arrived: Arrived,
     topic: &TopicHandle,
     partition: &Arc<Partition>,
-    (batch, mode): (Batch, ProduceMode),
+    (batch, origin): (Batch, WriteOrigin),
     had_time: bool,
     reply_to: ReplyTo<'_>,
 ) -> Result<(), ApiError> {
@@ -208,22 +183,20 @@ pub(super) fn submit(
     };
     let config = topic.config.load();
     // Only the shard can count the batches that are queued before this one.
-    let is_limited = config.delivery.target.is_some() && mode != ProduceMode::AtOriginalOffset;
-    let end_offset_max = is_limited.then(|| node.delays.end_offset_max(partition));
+    let is_limited = config.delivery.target.is_some() && origin != WriteOrigin::Copy;
+    let delay_check = is_limited.then(|| match had_time {
+        true => DelayCheck::EndOffsetMax(node.delays.end_offset_max(partition)),
+        false => DelayCheck::UncheckedTimes,
+    });
     node.replicas.shards.submit(
         partition.replica,
         Work::Batch {
             batch,
             rules: WriteOptions {
+                origin,
                 log_append_time: config.log_append_time,
-                pipelined: mode == ProduceMode::Pipelined || mode.transaction().is_some(),
-                sequences_span_transactions: matches!(mode, ProduceMode::InTransactionV1(_)),
-                preserve_offset: mode == ProduceMode::AtOriginalOffset,
-                registered: mode.transaction(),
-                is_restored: false,
                 term: None,
-                has_unchecked_times: is_limited && !had_time,
-                end_offset_max,
+                delay_check,
             },
             ticket: ticket.traced(trace),
         },
@@ -236,7 +209,7 @@ pub(super) fn check_batch(
     node: &Node,
     config: &TopicConfig,
     bytes: Bytes,
-    mode: ProduceMode,
+    origin: WriteOrigin,
 ) -> Result<Batch, ApiError> {
     let limit = config.max_message_bytes;
     if bytes.len() > limit {
@@ -250,12 +223,12 @@ pub(super) fn check_batch(
             "only the broker can write control batches",
         ));
     }
-    if header.is_transactional() && mode.transaction().is_none() {
+    if header.is_transactional() && origin.transaction().is_none() {
         let reason = "a transactional batch requires a transactional id";
         return Err(ApiError::invalid("batch", reason));
     }
     // Like Kafka, its protocol accepts such a batch between two transactions.
-    if mode == ProduceMode::Sequential {
+    if origin == WriteOrigin::Sequential {
         check_not_transactional(header.producer_id)?;
     }
     if header.timestamp_type() == TimestampType::LogAppendTime {
@@ -264,7 +237,7 @@ pub(super) fn check_batch(
             "a producer's batch must use create time; log append time is a topic setting",
         ));
     }
-    let is_copy = mode == ProduceMode::AtOriginalOffset;
+    let is_copy = origin == WriteOrigin::Copy;
     if is_copy && header.producer().is_some() {
         return Err(ApiError::invalid(
             "batch",

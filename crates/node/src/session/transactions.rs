@@ -488,7 +488,7 @@ impl Session {
         topics
     }
 
-    /// Returns a batch's transaction number, for [`super::ProduceMode::InTransaction`]. The
+    /// Returns a batch's transaction number, for [`super::WriteOrigin::InTransaction`]. The
     /// coordinator is queried once for each partition of a transaction.
     ///
     /// # Errors

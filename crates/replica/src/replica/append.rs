@@ -9,27 +9,77 @@ use crate::bugs::Bug;
 use crate::host::{Fault, Host};
 use crate::rejection::{Acked, Rejection};
 
-/// How a client's batch is written.
+/// Where a batch comes from, which determines how its sequence numbers and offsets are checked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum WriteOrigin {
+    /// The broker itself, or a producer that resends rejected batches before any others. Sequence gaps
+    /// and unknown producers are reported as errors.
+    #[default]
+    Sequential,
+    /// A producer that pipelines batches, as Kafka clients do. Batches after a rejected one are
+    /// rejected too. The producer may continue if its state has expired or the topic is new.
+    Pipelined,
+    /// Like [`WriteOrigin::Pipelined`], in the transaction under whose number the coordinator has
+    /// registered this partition.
+    InTransaction(i32),
+    /// Like [`WriteOrigin::InTransaction`], in version 1 of Kafka's transaction protocol, where
+    /// sequences continue from one transaction to the next.
+    InTransactionV1(i32),
+    /// Another log. The batch is written only at its own base offset, and may contain offset gaps.
+    Copy,
+    /// A restore point. Like [`WriteOrigin::Copy`], but the batch or marker was checked when it was
+    /// first written, so its producer's state is not.
+    Restore,
+}
+
+impl WriteOrigin {
+    /// The number of the batch's transaction, if any.
+    pub fn transaction(self) -> Option<i32> {
+        match self {
+            Self::InTransaction(number) | Self::InTransactionV1(number) => Some(number),
+            Self::Sequential | Self::Pipelined | Self::Copy | Self::Restore => None,
+        }
+    }
+
+    fn is_pipelined(self) -> bool {
+        self == Self::Pipelined || self.transaction().is_some()
+    }
+
+    fn keeps_offsets(self) -> bool {
+        matches!(self, Self::Copy | Self::Restore)
+    }
+
+    /// Whether the producer may continue after the partition has forgotten it. Its state cannot expire
+    /// within a transaction, so only sequences that span transactions can be affected.
+    fn outlasts_producer_state(self, header: &BatchHeader) -> bool {
+        match self {
+            Self::InTransactionV1(_) => true,
+            Self::Pipelined | Self::InTransaction(_) => !header.is_transactional(),
+            Self::Sequential | Self::Copy | Self::Restore => false,
+        }
+    }
+}
+
+/// What the shard must still check of a new batch for a delay topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DelayCheck {
+    /// Its delivery times could not be checked, because the time was not agreed.
+    UncheckedTimes,
+    /// Beyond this end offset, the topic may exceed its limit of waiting records.
+    EndOffsetMax(i64),
+}
+
+/// How a batch is written.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WriteOptions {
+    /// Where the batch comes from.
+    pub origin: WriteOrigin,
     /// The producer's timestamps are replaced.
     pub log_append_time: bool,
-    /// The producer pipelines batches and continues after its state expires, as Kafka clients do.
-    pub pipelined: bool,
-    /// The transaction number under which the coordinator registered this partition.
-    pub registered: Option<i32>,
-    /// The producer's sequences do not restart with each transaction.
-    pub sequences_span_transactions: bool,
-    /// The batch is a copy and must be written at its own base offset.
-    pub preserve_offset: bool,
-    /// The batch or marker comes from a restore point, so its producer's state is not checked.
-    pub is_restored: bool,
     /// The batch is valid only in this term.
     pub term: Option<u64>,
-    /// The batch's delivery times could not be checked, because the time was not agreed.
-    pub has_unchecked_times: bool,
-    /// Beyond this end offset, a delay topic may exceed its limit of waiting records.
-    pub end_offset_max: Option<i64>,
+    /// `None` for other topics, and for copies.
+    pub delay_check: Option<DelayCheck>,
 }
 
 impl<O: Host> Replica<O> {
@@ -62,7 +112,7 @@ impl<O: Host> Replica<O> {
     ) -> Result<Acked, Rejection> {
         let header = *batch.header();
         let admitted = self.check_and_propose(batch, options, context);
-        if options.pipelined && header.producer_id >= 0 {
+        if options.origin.is_pipelined() && header.producer_id >= 0 {
             match &admitted {
                 Ok(acked) if !acked.duplicate => self.missing.written(header.producer_id),
                 Err(error) if error.is_retriable() => {
@@ -102,7 +152,9 @@ impl<O: Host> Replica<O> {
         if options.term.is_some_and(|term| term != self.group.term()) {
             return Err(self.not_leader());
         }
-        if !options.is_restored && context.host.is_loading(&self.partition) {
+        let origin = options.origin;
+        let is_restored = origin == WriteOrigin::Restore;
+        if !is_restored && context.host.is_loading(&self.partition) {
             return Err(Rejection::Loading);
         }
         if self.lacks_time(context) {
@@ -111,7 +163,7 @@ impl<O: Host> Replica<O> {
         let log_append_time = options.log_append_time;
         let header = *batch.header();
         let log = self.log();
-        if options.preserve_offset && header.base_offset != log.segments().end_offset() {
+        if origin.keeps_offsets() && header.base_offset != log.segments().end_offset() {
             return Err(Rejection::OffsetMismatch {
                 base_offset: header.base_offset,
                 end_offset: log.segments().end_offset(),
@@ -123,22 +175,19 @@ impl<O: Host> Replica<O> {
             log_append_time_ms: log_append_time.then_some(now_ms),
             ..self.acked_at(0)
         };
-        let check = match options.is_restored || context.settings.has_bug(Bug::SkipSequences) {
+        let check = match is_restored || context.settings.has_bug(Bug::SkipSequences) {
             true => SequenceCheck::Accept,
             false => log.check_producer(&header),
         };
         match check {
             SequenceCheck::Accept => {}
             SequenceCheck::OutOfOrder { .. } | SequenceCheck::Unknown
-                if options.pipelined && self.may_be_early(&header, check, context) =>
+                if origin.is_pipelined() && self.may_be_early(&header, check, context) =>
             {
                 let rejected_locally = self.missing.follows_rejected(&header);
                 return Err(Rejection::Early { rejected_locally });
             }
-            // The producer's state has expired. That cannot happen within a transaction.
-            SequenceCheck::Unknown
-                if options.pipelined
-                    && (!header.is_transactional() || options.sequences_span_transactions) => {}
+            SequenceCheck::Unknown if origin.outlasts_producer_state(&header) => {}
             SequenceCheck::Duplicate {
                 index,
                 base_offset,
@@ -152,15 +201,16 @@ impl<O: Host> Replica<O> {
             }
             rejected => return Err(Rejection::Sequence(Box::new(header), rejected)),
         }
-        if options.has_unchecked_times {
-            return Err(Rejection::TimeUnknown);
+        let end_offset = || log.segments().end_offset() + i64::from(header.record_count);
+        match options.delay_check {
+            Some(DelayCheck::UncheckedTimes) => return Err(Rejection::TimeUnknown),
+            Some(DelayCheck::EndOffsetMax(max)) if end_offset() > max => {
+                return Err(Rejection::RoomUnknown);
+            }
+            Some(DelayCheck::EndOffsetMax(_)) | None => {}
         }
-        let exceeds = |max| log.segments().end_offset() + i64::from(header.record_count) > max;
-        if options.end_offset_max.is_some_and(exceeds) {
-            return Err(Rejection::RoomUnknown);
-        }
-        if !options.is_restored {
-            self.check_transaction(&header, options.registered)?;
+        if !is_restored {
+            self.check_transaction(&header, origin.transaction())?;
         }
         self.check_space(context)?;
         let batch = if log_append_time {

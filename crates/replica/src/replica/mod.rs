@@ -26,7 +26,7 @@ use timberline_consensus::{
 };
 use timberline_storage::{Ages, EntryKind, RaftLog, ReplicaId};
 
-pub use self::append::WriteOptions;
+pub use self::append::{DelayCheck, WriteOptions, WriteOrigin};
 
 use self::missing::Missing;
 use self::responses::Pending;

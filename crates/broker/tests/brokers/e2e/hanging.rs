@@ -7,7 +7,8 @@ use std::time::Instant;
 
 use timberline_node::config::Span;
 use timberline_node::{
-    Caller, Lifecycle, Metrics, OwnHost, Phase, ProduceMode, ReplyTo, RunningNode, Session, Start,
+    Caller, Lifecycle, Metrics, OwnHost, Phase, ReplyTo, RunningNode, Session, Start, Submission,
+    WriteOrigin,
 };
 use timberline_proto::v1::CreateTopicRequest;
 use timberline_record::{BatchBuilder, BatchOptions, ProducerStamp};
@@ -72,9 +73,9 @@ async fn a_transaction_that_no_coordinator_knows_is_aborted() {
     let topic = session.topic_id("t").unwrap();
     let (reply, written) = oneshot::channel();
     // Simulate a coordinator that logged the participant and then lost that record.
-    let sending = ProduceMode::InTransaction(1);
-    let taken = session.produce(topic.as_bytes(), 0, batch, sending, ReplyTo::Call(reply));
-    taken.unwrap();
+    let origin = WriteOrigin::InTransaction(1);
+    let taken = session.produce(topic.as_bytes(), 0, batch, origin, ReplyTo::Call(reply));
+    assert!(matches!(taken, Ok(Submission::Submitted)));
     written.await.unwrap().unwrap();
     let open = || session.producers("t", 0).unwrap()[0].open_since;
     assert_eq!(open(), Some(0));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal_topics::is_state_log;
 use timberline_record::Batch;
-use timberline_replica::WriteOptions;
+use timberline_replica::{WriteOptions, WriteOrigin};
 use timberline_storage::ReplicaId;
 use timberline_tier::Error;
 use timberline_tier::backup::{Archive, Point, SavedLog, final_markers};
@@ -205,8 +205,7 @@ async fn append(
     let work = Work::Batch {
         batch,
         rules: WriteOptions {
-            preserve_offset: true,
-            is_restored: true,
+            origin: WriteOrigin::Restore,
             ..WriteOptions::default()
         },
         ticket: Ticket::for_broker(sender, permit, bytes),

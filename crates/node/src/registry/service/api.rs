@@ -7,7 +7,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{CallRegistryRequest, CallRegistryResponse};
 use timberline_record::{BatchBuilder, BatchHeader, BatchOptions, Limits};
 use timberline_registry::{Error, Outcome, Record, Request, handle};
-use timberline_replica::WriteOptions;
+use timberline_replica::{WriteOptions, WriteOrigin};
 use timberline_state::topic::schemas::{DEFAULT_TOPIC, RegistryRole};
 use tokio::sync::oneshot;
 
@@ -212,7 +212,7 @@ impl Registry {
             records.len() as u64,
         );
         let rules = WriteOptions {
-            preserve_offset: true,
+            origin: WriteOrigin::Copy,
             ..WriteOptions::default()
         };
         self.host.replicas.shards.submit(

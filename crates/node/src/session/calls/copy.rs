@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use crate::base::api_errors;
 use crate::session::produce::{check_batch, submit};
-use crate::session::{Flow, Operation, ProduceMode, ReplyTo, Resource, Session};
+use crate::session::{Flow, Operation, ReplyTo, Resource, Session, WriteOrigin};
 
 /// Maximum batches per call.
 const BATCHES_MAX: usize = 4096;
@@ -52,14 +52,7 @@ pub(super) async fn append(
         session.allow_delivery(Resource::Topic(&topic.name), delivery.target.as_ref())?;
     }
     let partition = node.replicas.led_partition(&topic, request.partition)?;
-    let check = |batch| {
-        check_batch(
-            node,
-            &topic.config.load(),
-            batch,
-            ProduceMode::AtOriginalOffset,
-        )
-    };
+    let check = |batch| check_batch(node, &topic.config.load(), batch, WriteOrigin::Copy);
     let batches = request
         .batches
         .into_iter()
@@ -82,7 +75,7 @@ pub(super) async fn append(
             node.tracing.arrived(),
             &topic,
             &partition,
-            (batch, ProduceMode::AtOriginalOffset),
+            (batch, WriteOrigin::Copy),
             node.clock.is_agreed(),
             ReplyTo::Call(sender),
         )?;

@@ -15,7 +15,7 @@ use crate::replication::partition::{Outcome, Partition, TopicHandle};
 use crate::session::calls::fetch_once::read_retained;
 use crate::session::outcomes::Outcomes;
 use crate::session::produce::submit;
-use crate::session::{ProduceMode, ReplyTo};
+use crate::session::{ReplyTo, WriteOrigin};
 
 /// A submitted batch and its records' indexes in the request.
 pub(super) struct SubmittedBatch {
@@ -115,7 +115,7 @@ impl LocalWriter<'_> {
             arrived,
             self.topic,
             partition,
-            (batch, ProduceMode::Sequential),
+            (batch, WriteOrigin::Sequential),
             self.had_time,
             ReplyTo::Call(sender),
         )?;
