@@ -1,8 +1,8 @@
 //! Code generated from `/proto` by `generate`, message encoding (`codec`, `pieces`) and what
-//! brokers and clients share: error reasons (`error`), feature `levels`, `internal_topics` and the
-//! definition of `health`.
+//! brokers and clients share: error reasons (`error`), feature `levels`, `internal_topics`, the
+//! definition of `health`, and the `procedures` that either side may run.
 //!
-//! Contains no broker logic or I/O. `storage` and `consensus` do not use it, which keeps the disk
+//! It holds no broker state and opens no connection. `storage` and `consensus` do not use it, which keeps the disk
 //! and replication formats independent of the API.
 #![forbid(unsafe_code)]
 

@@ -69,7 +69,7 @@ pub(crate) async fn complete(replicas: &LocalReplicas) -> Result<Arc<Usage>, Api
     }
 }
 
-/// Like [`collect`], but a series of requests shares the reports.
+/// Like [`collect`], but returns the cached reports if they are younger than `CHECK_INTERVAL`.
 pub(crate) async fn recent(replicas: &LocalReplicas) -> Arc<Usage> {
     let times = replicas.topology.space.survey.load().times;
     match times.is_some_and(|(_, last)| last.elapsed() < super::CHECK_INTERVAL) {
