@@ -1,7 +1,8 @@
-//! A group's lag, by the rule of the metrics and the CLI: only committed offsets count.
+//! A group's lag as the console shows it. Only committed offsets count.
 
 use timberline_node::Overview;
 use timberline_proto::error::ApiError;
+use timberline_proto::lag::TotalLag;
 use timberline_proto::v1::{DescribeGroupRequest, DescribeGroupResponse, GroupPartition};
 
 /// Describes a group. Without a committed offset, the lag of a partition that has records is
@@ -30,11 +31,9 @@ pub(super) fn total<'a>(
     is_partial: bool,
 ) -> (Option<i64>, Option<i64>) {
     let committed = partitions.filter(|entry| entry.committed_offset.is_some());
-    let lags = || committed.clone().map(|entry| entry.lag);
     let ages = || committed.clone().map(|entry| entry.lag_ms);
-    let records = lags().flatten().reduce(|a, b| a + b);
-    // The sum is a lower bound if some lag is unknown, and 0 would then be false.
-    if records == Some(0) && (is_partial || lags().any(|lag| lag.is_none())) {
+    let records = TotalLag::of(committed.clone().map(|entry| entry.lag), is_partial).at_least();
+    if records.is_none() {
         return (None, None);
     }
     let are_ages_known = ages().all(|age| age.is_some());

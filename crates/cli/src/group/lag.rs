@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use clap_complete::ArgValueCandidates;
 use timberline_client::{Admin, GroupDescription, GroupPartition};
+use timberline_proto::lag::TotalLag;
 
 use super::partition_value;
 use crate::complete::{groups, topics};
@@ -72,8 +73,7 @@ pub(super) async fn total_lag(admin: &Admin, group: &str) -> Option<i64> {
         .partitions
         .iter()
         .filter(|entry| entry.committed.is_some());
-    let lags = committed.map(|entry| entry.lag);
-    lags.reduce(|a, b| Some(a? + b?))?.filter(|_| !has_hidden)
+    TotalLag::of(committed.map(|entry| entry.lag), has_hidden).exact()
 }
 
 pub(super) fn lags_in(group: &GroupDescription, topic: &str, partition: i32) -> bool {

@@ -12,6 +12,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use timberline_proto::lag::TotalLag;
 use timberline_runtime::sync::Mutex;
 use timberline_state::groups::core::api::{GroupResponse, Input, Measured};
 use tokio::sync::Notify;
@@ -70,7 +71,7 @@ impl GroupMetrics {
     /// Total lag, or `None` if any partition's lag is unknown or no offset is committed.
     pub(crate) fn lag_records(&self) -> Option<i64> {
         let records = self.counted().map(|pair| Some(pair.lag?.records));
-        records.reduce(|a, b| Some(a? + b?))?
+        TotalLag::of(records, false).exact()
     }
 
     /// The largest time lag of any partition, or `None` if any is unknown or no offset is committed.
