@@ -8,6 +8,7 @@ use super::RaftLog;
 use crate::bugs::Bug;
 use crate::error::{Error, Result};
 use crate::format::frame::FrameHeader;
+use crate::format::position::HardState;
 
 impl RaftLog {
     /// Removes all entries after `index`. Nothing is overwritten: the segment ends there, and the
@@ -79,7 +80,18 @@ impl RaftLog {
         self.with_state(|state, _| state.refilling = true);
         let appended = self.append_frame(header, payload);
         self.with_state(|state, _| state.refilling = false);
-        appended.map(drop)
+        appended?;
+        // The term may have been lost with the entries. In an older one, the replica would let a deposed
+        // leader overwrite them.
+        let hard = self.hard_state();
+        if hard.term < header.term {
+            self.set_hard_state(HardState {
+                term: header.term,
+                vote: 0,
+                ..hard
+            });
+        }
+        Ok(())
     }
 
     /// Truncates the uncommitted entries of a log that lost its tail, when they conflict with the

@@ -331,7 +331,13 @@ fn log_with_lost_tail_accepts_only_refills() {
     assert!(log.broken().is_some());
     let (header, payload) = frames(&whole, 63, 63).remove(0);
     assert!(log.append_frame(&header, payload.clone()).is_err());
+    assert!(log.hard_state().term < header.term);
     log.refill(&header, payload).unwrap();
+    assert_eq!(
+        log.hard_state().term,
+        header.term,
+        "it rejects older leaders"
+    );
     assert!(log.broken().is_some(), "not before all of it is durable");
     run_pending_work(&store);
     assert_eq!(log.durable_index(), 63);
