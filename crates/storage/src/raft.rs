@@ -140,6 +140,51 @@ pub(crate) struct LogState {
     pub(crate) removed: bool,
 }
 
+impl LogState {
+    /// What holds whenever the lock is released, until the log is removed or renamed.
+    fn assert_invariants(&self) {
+        if self.removed {
+            return;
+        }
+        let (tail, committed, unsynced) = (&self.tail, &self.committed, &self.unsynced);
+        debug_assert!(
+            committed.index <= tail.index && committed.next_offset <= tail.next_offset,
+            "INV-3: the commit position {committed:?} is within the log, which ends at {tail:?}"
+        );
+        debug_assert_eq!(
+            self.entries
+                .back()
+                .map_or(committed, |last| &last.position)
+                .index,
+            tail.index,
+            "INV-2: the uncommitted entries reach the end of the log"
+        );
+        debug_assert!(
+            unsynced.durable <= tail.index && unsynced.hard_durable <= unsynced.hard_version,
+            "INV-5: only what was written is durable"
+        );
+        debug_assert!(
+            unsynced
+                .pending
+                .front()
+                .is_none_or(|first| first.index > unsynced.durable),
+            "INV-5: an entry is durable only after its group commit"
+        );
+        debug_assert!(
+            unsynced
+                .pending_syncs
+                .back()
+                .is_none_or(|last| last.last_index <= tail.index),
+            "INV-5: no sync is credited to a future entry"
+        );
+        debug_assert_eq!(
+            unsynced.pending.is_empty(),
+            unsynced.pending_bytes == 0,
+            "the pending bytes are those of the pending frames"
+        );
+    }
+}
+
 /// The initial state of a created or recovered log.
 #[derive(Debug)]
 pub(crate) struct LogParts {

@@ -69,6 +69,10 @@ impl Records {
 
     /// Makes the records before `end` readable, given the producer state at that offset.
     pub(crate) fn publish(&self, end: i64, producers: &Producers) {
+        debug_assert!(
+            producers.stable().is_none_or(|stable| stable <= end),
+            "INV-3: the last stable offset is committed"
+        );
         self.high_watermark.fetch_max(end, Ordering::AcqRel);
         self.last_abort
             .store(producers.last_abort().unwrap_or(-1), Ordering::Release);

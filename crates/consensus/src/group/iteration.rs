@@ -45,9 +45,43 @@ impl<S: LogStore> Group<S> {
             let unstable = &mut group.raw.raft.raft_log.unstable;
             unstable.entries.shrink_to(RETAINED_ENTRY_CAPACITY);
             group.update_election_timeout();
+            group.assert_invariants();
             Ok(())
         });
         self.committed > before
+    }
+
+    /// What holds at the end of every iteration.
+    fn assert_invariants(&self) {
+        let (raft, log) = (&self.raw.raft, self.log());
+        debug_assert_eq!(
+            (raft.term, raft.vote),
+            self.term_and_vote,
+            "the term and the vote are written"
+        );
+        debug_assert!(
+            Some(raft.term) >= log.term_at(log.last_index()),
+            "no entry is from a later term"
+        );
+        debug_assert_eq!(
+            raft.raft_log.last_index(),
+            raft.raft_log.store.end(),
+            "every entry is written"
+        );
+        debug_assert!(
+            self.committed <= raft.raft_log.committed,
+            "INV-3: only what Raft has committed is readable"
+        );
+        debug_assert!(
+            self.stages
+                .iter()
+                .is_sorted_by_key(|stage| (stage.number, stage.hard_version)),
+            "messages wait in the order of their writes"
+        );
+        debug_assert!(
+            !self.is_leader() || raft.vote == self.options.node,
+            "INV-7: a leader has voted for itself"
+        );
     }
 
     /// Releases the messages that were waiting for state that is now durable.

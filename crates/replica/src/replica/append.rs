@@ -220,6 +220,10 @@ impl<O: Host> Replica<O> {
             batch
         };
         let proposed = self.propose_at(&Proposal::Batch(batch), now_ms, context)?;
+        debug_assert!(
+            !origin.keeps_offsets() || proposed.base_offset == header.base_offset,
+            "a copy keeps its offsets"
+        );
         acked.index = proposed.index;
         acked.base_offset = proposed.base_offset;
         Ok(acked)

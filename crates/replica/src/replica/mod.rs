@@ -201,6 +201,7 @@ impl<O: Host> Replica<O> {
             context.host.advanced(&self.partition, readable);
         }
         if !self.pending.is_empty() {
+            debug_assert!(self.group.is_leader(), "INV-7: only a leader has waiters");
             self.respond_committed(self.group.commit_index(), context.host);
         }
     }

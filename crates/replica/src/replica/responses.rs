@@ -29,6 +29,10 @@ impl<O: Host> Replica<O> {
 
     /// Queues the response in index order, since a duplicate may refer to an earlier entry.
     pub(super) fn respond_when_committed(&mut self, acked: Acked, waiter: Option<O::Waiter>) {
+        debug_assert!(
+            acked.index <= self.log().last_index(),
+            "a response waits for an entry of the log"
+        );
         let pending = Pending { acked, waiter };
         let goes_last = |last: &Pending<O::Waiter>| last.acked.index <= acked.index;
         if self.pending.back().is_none_or(goes_last) {
@@ -45,6 +49,11 @@ impl<O: Host> Replica<O> {
         while self.pending.front().is_some_and(is_done)
             && let Some(Pending { acked, waiter }) = self.pending.pop_front()
         {
+            debug_assert_eq!(
+                acked.leader_epoch,
+                epoch_of(self.group.term()),
+                "INV-7: a request is acknowledged in the term that received it"
+            );
             if let Some(waiter) = waiter {
                 let acked = Acked { log_start, ..acked };
                 host.respond(&self.partition, waiter, Ok(acked));

@@ -84,6 +84,11 @@ impl TransactionalId {
 
     /// Switches identity while idle. A new producer ID restarts transaction numbering.
     pub(super) fn continue_as(&mut self, producer: Identity) {
+        debug_assert_eq!(self.phase, Phase::Idle, "a transaction has one producer");
+        debug_assert!(
+            producer.id != self.producer.id || producer.epoch >= self.producer.epoch,
+            "a fenced epoch is not used again"
+        );
         if producer.id != self.producer.id {
             self.number = 0;
         }
@@ -92,6 +97,7 @@ impl TransactionalId {
 
     /// Completes the transaction once all participants have the marker.
     pub(super) fn complete(&mut self) {
+        debug_assert_eq!(self.phase, Phase::Ending, "the outcome is decided first");
         self.phase = Phase::Idle;
         if self.ends_as.0.id != self.producer.id {
             self.number = 0;
@@ -99,6 +105,7 @@ impl TransactionalId {
     }
 
     pub(super) fn open(&mut self, now: Now, parts: Vec<Participant>, raises_epoch: bool) {
+        debug_assert_eq!(self.phase, Phase::Idle, "the last transaction has ended");
         self.phase = Phase::Open;
         self.number += 1;
         self.participants = parts.into_iter().collect();
@@ -137,6 +144,7 @@ impl TransactionalId {
 
     /// Starts ending the transaction. The client continues as `after`.
     pub(super) fn end(&mut self, after: Identity, commits: bool, raises: bool) {
+        debug_assert_ne!(self.phase, Phase::Ending, "an outcome is decided once");
         let before = self.producer;
         let epoch = before.epoch.saturating_add(i16::from(raises));
         self.ends_as = (Identity { epoch, ..before }, commits);

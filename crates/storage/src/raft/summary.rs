@@ -120,6 +120,9 @@ impl DerefMut for StateGuard<'_> {
 impl Drop for StateGuard<'_> {
     fn drop(&mut self) {
         if self.changed {
+            if !std::thread::panicking() {
+                self.state.assert_invariants();
+            }
             let (owner, durable) = (self.owner, self.state.unsynced.durable);
             owner.durable_index.store(durable, Ordering::Release);
             *owner.summary.lock() = StateSummary::of(&self.state);

@@ -334,6 +334,14 @@ impl Store {
             .group_commit
             .as_ref()
             .map_or(0, |c| c.bytes.len() as u64);
+        debug_assert!(
+            journal.head - journal.tail <= journal.ring.len(),
+            "a group commit overwrites nothing that recovery needs"
+        );
+        debug_assert!(
+            journal.head - journal.synced_head <= journal.ring.commit_bytes_max(),
+            "the group commits in flight are within the range that recovery searches"
+        );
         let counters = &self.inner.counters;
         counters.head.store(journal.head, Ordering::Relaxed);
         journal.closed = false;
@@ -481,6 +489,11 @@ impl Store {
             }
             Store::mark_durable(&commit, &mut updates);
             let mut journal = self.inner.journal.lock();
+            debug_assert_eq!(
+                (commit.seq, commit.at),
+                (journal.synced_seq + 1, journal.synced_head),
+                "group commits take effect in order"
+            );
             journal.synced_seq = commit.seq;
             journal.synced_head += commit.bytes.len() as u64;
             let counters = &self.inner.counters;

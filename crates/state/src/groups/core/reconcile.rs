@@ -171,6 +171,7 @@ impl Group {
         let Some(member) = self.members.get_mut(&slot) else {
             return;
         };
+        debug_assert!(member.epoch <= group_epoch, "epochs only increase");
         if moves {
             member.epoch = group_epoch;
             context.out.records.push(Record::Grant {
@@ -239,6 +240,10 @@ impl Group {
         if parts.is_empty() {
             return;
         }
+        debug_assert!(
+            parts.minus(&member.held).is_empty(),
+            "only a partition's owner releases it"
+        );
         member.held.subtract(parts);
         context.out.records.push(Record::Grant {
             group: Arc::clone(&self.id),

@@ -193,6 +193,11 @@ impl Delivery {
         if range.is_empty() {
             return;
         }
+        debug_assert_eq!(
+            self.locks.count_within(range.clone()),
+            0,
+            "a finished record has no lock"
+        );
         if self.settings.has_bug(Bug::UnblockBeforeCommit) {
             self.unblock_successors(range.clone());
         }

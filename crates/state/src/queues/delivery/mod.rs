@@ -328,6 +328,11 @@ impl Delivery {
 
     /// Makes unfinished records ready or blocked, unless they are no longer in the log.
     fn make_available(&mut self, range: Range<i64>, failures: u16) {
+        debug_assert_eq!(
+            self.locks.count_within(range.clone()),
+            0,
+            "a locked record is not available"
+        );
         let kept = self.log_start.clamp(range.start, range.end);
         self.finish(range.start..kept, DeliveryState::Lost, false);
         let Some(keys) = &self.keys else {
