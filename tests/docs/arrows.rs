@@ -12,7 +12,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("storage", &["runtime", "record"]),
     ("consensus", &["record", "storage"]),
-    ("replica", &["record", "storage", "consensus"]),
+    ("replica", &["runtime", "record", "storage", "consensus"]),
     ("tier", &["runtime", "record", "storage"]),
     ("state", &["record", "proto"]),
     ("schema", &[]),

@@ -60,6 +60,8 @@ pub use header::{
     NO_PRODUCER_ID, NO_SEQUENCE, ProducerStamp, TimestampType, UNCHECKED_LEN,
 };
 pub use indexed::IndexedBatch;
+#[doc(hidden)]
+pub use injected::INJECTED_EVERYWHERE;
 pub use limits::Limits;
 pub use partition::partition_of_key;
 pub use record::{Header, Record, Records};

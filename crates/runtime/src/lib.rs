@@ -6,12 +6,14 @@
 
 mod past_bugs;
 mod real;
+mod reports;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 
 pub use past_bugs::PastBug;
 #[cfg(not(feature = "simulation"))]
 use real as selected;
+pub use reports::{Promise, PromiseKind, RarePath};
 pub use selected::{
     background_runtime, fault_point, net, read_proc_file, spawn_blocking_on, sync, thread,
     wall_time,

@@ -146,3 +146,14 @@ pub fn background_runtime() -> Option<tokio::runtime::Handle> {
     };
     RUNTIME.get_or_init(start).clone()
 }
+
+#[inline]
+pub(crate) fn is_active() -> bool {
+    false
+}
+
+#[inline]
+pub(crate) fn report_promise(_: crate::Promise) {}
+
+#[inline]
+pub(crate) fn report_path(_: crate::RarePath) {}

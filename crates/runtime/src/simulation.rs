@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use crate::{FaultPoint, PastBug, real};
+use crate::{FaultPoint, PastBug, Promise, RarePath, real};
 
 /// The decisions that a simulation makes for the host that is running.
 pub trait Environment {
@@ -31,6 +31,12 @@ pub trait Environment {
     /// # Errors
     /// The error to inject.
     fn fault_point(&self, point: FaultPoint) -> io::Result<()>;
+
+    /// Panics unless the promise holds.
+    fn verify(&self, _promise: Promise) {}
+
+    /// Counts a rare path.
+    fn reach(&self, _path: RarePath) {}
 }
 
 thread_local! {
@@ -46,7 +52,19 @@ pub(crate) fn injected_bug() -> Option<PastBug> {
     ENVIRONMENT.get()?.bug()
 }
 
-fn is_active() -> bool {
+pub(crate) fn report_promise(promise: Promise) {
+    if let Some(environment) = ENVIRONMENT.get() {
+        environment.verify(promise);
+    }
+}
+
+pub(crate) fn report_path(path: RarePath) {
+    if let Some(environment) = ENVIRONMENT.get() {
+        environment.reach(path);
+    }
+}
+
+pub(crate) fn is_active() -> bool {
     ENVIRONMENT.get().is_some()
 }
 

@@ -118,6 +118,15 @@ impl std::fmt::Debug for ListenerHandle {
     }
 }
 
+const LOGS: &str = "logs";
+
+/// A segment's path in a data directory: `logs/TOPIC-ID/PARTITION-FILE.seg`.
+pub(crate) fn segment_path(dir: &Path, spec: &ReplicaSpec, file: FileId) -> PathBuf {
+    dir.join(LOGS)
+        .join(spec.topic.simple().to_string())
+        .join(format!("{:05}-{:016x}.seg", spec.partition, file.0))
+}
+
 impl Shared {
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
@@ -165,14 +174,11 @@ impl Shared {
 
     /// The directory that contains one segment directory per topic.
     pub(crate) fn logs_dir(&self) -> PathBuf {
-        self.dir.join("logs")
+        self.dir.join(LOGS)
     }
 
-    /// A segment's path: `logs/TOPIC-ID/PARTITION-FILE.seg`.
     pub(crate) fn segment_path(&self, spec: &ReplicaSpec, file: FileId) -> PathBuf {
-        self.logs_dir()
-            .join(spec.topic.simple().to_string())
-            .join(format!("{:05}-{:016x}.seg", spec.partition, file.0))
+        segment_path(&self.dir, spec, file)
     }
 
     /// The path of the file with a snapshot installation's checkpoint row.

@@ -94,6 +94,8 @@ pub use crate::segments::verify::ColdRead;
 pub use crate::snapshot::install::{Install, Missing};
 pub use crate::snapshot::send::{SNAPSHOT_READ_MAX, Snapshot};
 pub use crate::store::checkpoint::{Checkpoint, CheckpointSync};
+#[cfg(feature = "fault-disk")]
+pub use crate::store::durable::{DurableDirectory, DurableLog};
 pub use crate::store::group_commit::{DirectSync, GroupCommit, Work};
 pub use crate::store::recovery::RecoveryReport;
 pub use crate::store::recovery::repaired::verify_repaired;

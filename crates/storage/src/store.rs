@@ -2,6 +2,8 @@
 
 pub(crate) mod checkpoint;
 pub(crate) mod compactors;
+#[cfg(feature = "fault-disk")]
+pub(crate) mod durable;
 pub(crate) mod erase;
 pub(crate) mod external;
 mod flusher;

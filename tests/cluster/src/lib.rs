@@ -10,6 +10,7 @@ pub mod kafka;
 mod load;
 mod member;
 mod peer;
+mod promises;
 mod requests;
 pub mod simulation;
 pub mod stall;

@@ -87,7 +87,11 @@ impl Member {
         assert!(self.up.is_none(), "broker {} is up", self.id);
         let runtime = match &self.embedded {
             Some(embedded) => Runtime::Real(embedded.runtime()),
-            None => Runtime::Simulated(Host::boot(self.host()).await),
+            None => {
+                let host = Host::boot(self.host()).await;
+                simulation::register_directory(self);
+                Runtime::Simulated(host)
+            }
         };
         let inner = self.disk.clone();
         let disk: Arc<dyn Disk> = match self.gate.clone() {

@@ -11,10 +11,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use timberline_runtime::simulation::Environment;
-use timberline_runtime::{FaultPoint, PastBug, thread};
+use timberline_runtime::{FaultPoint, PastBug, Promise, RarePath, thread};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use turmoil::{Protocol, Segment, Sim};
+
+use crate::promises::Promises;
 
 /// The host of the test and its clients. This network is reserved for documentation.
 pub const CLIENTS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 254));
@@ -52,6 +54,8 @@ struct World {
     addresses: Cell<u8>,
     hosts: RefCell<BTreeMap<IpAddr, HostState>>,
     commands: RefCell<Vec<Command>>,
+    promises: RefCell<Promises>,
+    reached: RefCell<BTreeMap<RarePath, u64>>,
 }
 
 thread_local! {
@@ -111,6 +115,14 @@ impl Environment for World {
             false => Ok(()),
         }
     }
+
+    fn verify(&self, promise: Promise) {
+        self.promises.borrow_mut().verify(current_host(), &promise);
+    }
+
+    fn reach(&self, path: RarePath) {
+        *self.reached.borrow_mut().entry(path).or_default() += 1;
+    }
 }
 
 /// The result of [`run`].
@@ -118,6 +130,8 @@ pub struct Trace {
     pub duration: Duration,
     /// Covers the time, the addresses and the content of every packet, if that was requested.
     pub packets_hash: u64,
+    /// How often each rare path was reached.
+    pub reached: BTreeMap<RarePath, u64>,
 }
 
 /// Runs `test` to its end in virtual time. Hosts run for one `step` in turn, and exchange packets between steps.
@@ -163,6 +177,7 @@ pub fn run(
     let trace = Trace {
         duration: sim.elapsed(),
         packets_hash: packets.finish(),
+        reached: world.reached.take(),
     };
     // The brokers' destructors cannot run outside their hosts.
     std::mem::forget(sim);
@@ -209,6 +224,39 @@ pub(crate) fn new_address() -> Option<SocketAddr> {
     let count = &try_world()?.addresses;
     count.set(count.get() + 1);
     Some((Ipv4Addr::new(192, 0, 2, count.get()), 7072).into())
+}
+
+/// Tells the simulation which directory backs the promises of the broker that is about to start.
+pub(crate) fn register_directory(member: &crate::Member) {
+    let config = &member.config;
+    let seed = config
+        .cluster
+        .seeds
+        .0
+        .first()
+        .and_then(|seed| seed.parse::<SocketAddr>().ok());
+    world().promises.borrow_mut().register(
+        member.host(),
+        seed.map_or(member.host(), |seed| seed.ip()),
+        member.disk.clone(),
+        config.storage.data_dir.clone(),
+    );
+}
+
+/// From now on, also verifies some promises by a whole recovery. No file may be damaged while its broker runs.
+pub fn sample_recoveries() {
+    world().promises.borrow_mut().samples_recoveries = true;
+}
+
+/// Stops verifying promises, for a test that destroys what they rely on.
+pub fn suspend_promises() {
+    world().promises.borrow_mut().is_suspended = true;
+}
+
+/// The offset below which a partition's records were verified to be durable on a majority.
+pub fn durable_offset(topic: uuid::Uuid, partition: i32) -> i64 {
+    let tag = timberline_storage::chain_seed(topic, partition as u32);
+    world().promises.borrow().high_watermark(tag)
 }
 
 /// Changes the condition of a host that has been booted. It lasts through crashes.

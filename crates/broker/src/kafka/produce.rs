@@ -14,6 +14,7 @@ use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::InitProducerRequest;
 use timberline_record::BatchHeader;
+use timberline_runtime::RarePath;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -294,6 +295,7 @@ impl BatchTarget<'_> {
             match cause.reason {
                 // No further requests are read from this client until the retry.
                 Some(Reason::Overloaded) if Instant::now() < deadline => {
+                    RarePath::KafkaOverload.reach();
                     tokio::time::sleep(OVERLOADED_RETRY_DELAY).await;
                 }
                 Some(Reason::UnknownTopic) if !self.id.is_nil() => {

@@ -2,6 +2,7 @@
 
 use timberline_consensus::{Proposal, ProposalRejection};
 use timberline_record::{Batch, BatchHeader};
+use timberline_runtime::RarePath;
 use timberline_storage::{Appended, Decision, Error, SequenceCheck};
 
 use super::{BurstContext, Replica};
@@ -184,6 +185,7 @@ impl<O: Host> Replica<O> {
             SequenceCheck::OutOfOrder { .. } | SequenceCheck::Unknown
                 if origin.is_pipelined() && self.may_be_early(&header, check, context) =>
             {
+                RarePath::EarlyBatch.reach();
                 let rejected_locally = self.missing.follows_rejected(&header);
                 return Err(Rejection::Early { rejected_locally });
             }
@@ -193,6 +195,7 @@ impl<O: Host> Replica<O> {
                 base_offset,
                 append_time_ms,
             } => {
+                RarePath::DuplicateBatch.reach();
                 acked.index = index;
                 acked.base_offset = base_offset;
                 acked.duplicate = true;

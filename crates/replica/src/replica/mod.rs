@@ -5,13 +5,14 @@
 //!
 //! This module handles iterations, ticks, messages, rolling, retention and recovery from a full
 //! disk. Submodules: `append` (proposals), `missing` (expected retries), `responses`, `leadership`,
-//! `members`, `catch_up`, `snapshots` and `transactions`.
+//! `members`, `catch_up`, `snapshots`, `promises` and `transactions`.
 
 mod append;
 mod catch_up;
 mod leadership;
 mod members;
 mod missing;
+mod promises;
 mod responses;
 mod snapshots;
 mod transactions;
@@ -181,9 +182,13 @@ impl<O: Host> Replica<O> {
         self.repair_lost_tail(context.host);
         let is_read = context.host.serves_reads(&self.partition);
         self.group.set_serves_reads(is_read);
+        let earlier_voters = self.voters_for_report();
         let rose = self
             .group
             .run_iteration(self.entry_time_ms(context), &mut context.outbox.output);
+        if rose {
+            self.report_commit(earlier_voters);
+        }
         self.release_permits();
         self.offer(context);
         self.post(context.outbox);
@@ -237,6 +242,7 @@ impl<O: Host> Replica<O> {
     /// Groups outgoing messages by destination broker.
     fn post(&mut self, outbox: &mut Outbox) {
         for envelope in outbox.output.messages.drain(..) {
+            self.report_message(&envelope);
             if let Some(broker) = self.broker_of(envelope.to) {
                 outbox.messages.entry(broker).or_default().push(envelope);
             }

@@ -2,8 +2,8 @@
 //! failed syncs.
 //!
 //! Each 512-byte sector and directory entry has a cached state and a device state. A sync copies
-//! to the device what was dirty at its start, and nothing that was written while it ran. A *power loss* discards the cache and leaves each unsynced sector and
-//! entry old or new, whereas a *kill* preserves the cache.
+//! to the device what was dirty at its start, and nothing that was written while it ran. A *power loss*
+//! discards the cache and leaves each unsynced sector and entry old or new, whereas a *kill* preserves the cache.
 //!
 //! Calls share one lock and use no clock, so a single-threaded run is determined by its seed. The
 //! model has these simplifications:
@@ -87,6 +87,30 @@ impl FaultDisk {
             state: Arc::new(Mutex::new(self.state.lock().fork(seed))),
             holding: Arc::default(),
         }
+    }
+
+    /// Returns a copy of the disk after a power loss that no unsynced change survives. The copy has no
+    /// size limit and no scheduled faults.
+    #[must_use]
+    pub fn durable_copy(&self) -> Self {
+        let copy = self.fork(0);
+        let mut state = copy.state.lock();
+        state.tree.files_mut().for_each(|file| file.lose_unsynced());
+        state.tree.lose_unsynced_entries();
+        state.clear_scheduled();
+        (state.capacity, state.map_error) = (None, None);
+        drop(state);
+        copy
+    }
+
+    /// Reads what is durable of a file. All other bytes are zeros.
+    #[must_use]
+    pub fn read_durable(&self, path: &Path, pos: u64, len: u64) -> Vec<u8> {
+        let mut bytes = vec![0; len as usize];
+        if let Some(file) = self.state.lock().tree.durable_file(path) {
+            file.read(pos, &mut bytes, View::Durable);
+        }
+        bytes
     }
 
     /// Runs `read` and retains the slices that it takes from memory maps. Slices taken at other

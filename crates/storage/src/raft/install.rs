@@ -10,6 +10,8 @@
 
 use std::sync::Arc;
 
+use timberline_runtime::RarePath;
+
 use super::{LogState, RaftLog};
 use crate::files::segment::Segment;
 use crate::format::membership::Memberships;
@@ -40,6 +42,10 @@ impl RaftLog {
         holder: Arc<Segment>,
         files: Vec<Arc<Segment>>,
     ) {
+        RarePath::Snapshot.reach();
+        if row.log_start > 0 {
+            RarePath::SnapshotOfTrimmedLog.reach();
+        }
         state.unsynced.install = Some(InstallRecord {
             file: holder.id,
             last_file: row.tail.file,

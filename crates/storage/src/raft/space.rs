@@ -135,6 +135,7 @@ impl RaftLog {
         let state = self.state.lock();
         let start = super::proposed_start(&state.entries).min(state.committed.next_offset);
         if start > self.segments.log_start() {
+            timberline_runtime::RarePath::BlockedTrim.reach();
             self.segments.advance_start(start);
             self.shared.want_checkpoint();
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use timberline_runtime::RarePath;
 
 use super::RaftLog;
 use crate::bugs::Bug;
@@ -30,6 +31,7 @@ impl RaftLog {
         if index == state.tail.index {
             return Ok(());
         }
+        RarePath::Truncation.reach();
         while state
             .entries
             .back()
@@ -109,6 +111,7 @@ impl RaftLog {
     /// Allows appends again. Every entry that the log may have acknowledged must be restored and
     /// durable.
     pub fn finish_refill(&self) {
+        RarePath::RepairedTail.reach();
         self.state.lock().broken = None;
         self.shared.want_checkpoint();
     }

@@ -30,6 +30,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use timberline_runtime::RarePath;
 use timberline_runtime::sync::MutexGuard;
 
 use crate::bugs::Bug;
@@ -389,6 +390,7 @@ impl Store {
                     contributions.push(contribution);
                 }
                 None => {
+                    RarePath::FullJournal.reach();
                     work.ring_full = true;
                     back.push(log);
                 }
@@ -433,6 +435,7 @@ impl Store {
     /// Any error poisons the directory. Blocking.
     pub(crate) fn run_grouped_sync(&self, sync: &DirectSync) -> Result<()> {
         let (shared, segment) = (self.shared(), &sync.segment);
+        RarePath::GroupedSync.reach();
         if shared.has_bug(Bug::SkipGroupedSync) {
             return Ok(());
         }
@@ -534,6 +537,7 @@ impl Store {
     /// Any error poisons the directory.
     pub fn run_direct(&self, direct: &DirectSync) -> Result<()> {
         let shared = self.shared();
+        RarePath::DirectSync.reach();
         if shared.has_bug(Bug::SkipDirectSync) {
             return Ok(());
         }

@@ -18,6 +18,7 @@ macro_rules! scenario {
     };
 }
 
+mod coverage;
 mod past_bugs;
 mod run;
 mod scenarios;
@@ -61,7 +62,9 @@ fn trials() -> Vec<Trial> {
     trials.sort_by(|one, other| one.name().cmp(other.name()));
     for seed in seeds(8) {
         let run = Run::new("workload", seed);
-        trials.push(Trial::test(run.to_string(), move || run.passes().map(drop)));
+        trials.push(Trial::test(run.to_string(), move || {
+            run.passes().map(|log| coverage::add(&log))
+        }));
     }
     for seed in seeds(1) {
         trials.push(Trial::test(format!("determinism/{seed}"), move || {
@@ -109,7 +112,11 @@ fn main() {
         trials.retain(|trial| {
             filters.is_empty() || filters.iter().any(|filter| matches(trial.name(), filter))
         });
-        libtest_mimic::run(&arguments, trials).exit();
+        let conclusion = libtest_mimic::run(&arguments, trials);
+        if !coverage::report() {
+            std::process::exit(101);
+        }
+        conclusion.exit();
     };
     let start: fn() -> LocalBoxFuture<'static, ()> = match run.name.as_str() {
         "workload" => || Box::pin(workload::run()),

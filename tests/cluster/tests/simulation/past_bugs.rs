@@ -24,6 +24,10 @@ const BUGS: [(PastBug, &str); 8] = [
 
 pub(crate) fn requested() -> Option<PastBug> {
     let name = std::env::var(VARIABLE).ok()?;
+    if name.contains("::") {
+        timberline_record::INJECTED_EVERYWHERE.set(name).unwrap();
+        return None;
+    }
     let found = BUGS.into_iter().find(|(bug, _)| format!("{bug:?}") == name);
     Some(found.expect("no such bug").0)
 }

@@ -107,6 +107,7 @@ impl Run {
             .unwrap()
             .join()
             .unwrap();
+        crate::coverage::log(&trace.reached);
         eprintln!("passed after {:?} of virtual time", trace.duration);
         if hashes_packets {
             eprintln!("the hash of all packets is {:016x}", trace.packets_hash);
@@ -149,10 +150,10 @@ impl Run {
                 .iter()
                 .map(|(name, value)| format!("{name}={value} ")),
         );
-        let build = if cfg!(debug_assertions) {
-            "--workspace"
-        } else {
-            "--release -p timberline-test-cluster"
+        let program = std::env::current_exe().unwrap();
+        let build = match program.to_string_lossy().contains("/simulation/deps/") {
+            true => "--profile simulation -p timberline-test-cluster",
+            false => "--workspace",
         };
         format!(
             "To repeat it with the whole log: {variables}SIM_RUN={self} cargo test {build} --test simulation"

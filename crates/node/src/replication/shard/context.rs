@@ -9,7 +9,7 @@ use timberline_replica::{
     Acked, CatchUp, Election, Fault, Host, LeaderState, OfferedSnapshot, Progress, Reason,
     Rejection,
 };
-use timberline_runtime::PastBug;
+use timberline_runtime::{PastBug, Promise, PromiseKind};
 use timberline_storage::{ColdRead, ReplicaId};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -93,6 +93,18 @@ fn complete(waiter: Waiter, outcome: Outcome, metrics: &Metrics, wakes: &mut Wak
     }
 }
 
+/// Lets a simulation verify that the entry at `index` is committed.
+fn report_response(partition: &Partition, index: u64) {
+    Promise::report(|| {
+        let spec = partition.log.spec();
+        Some(Promise {
+            group: timberline_storage::chain_seed(spec.topic, spec.partition),
+            replica: spec.replica.0,
+            kind: PromiseKind::Response { index },
+        })
+    });
+}
+
 impl Host for ShardContext {
     type Partition = Hosted;
     type Waiter = Waiter;
@@ -153,7 +165,10 @@ impl Host for ShardContext {
                 &hosted.partition,
                 cause,
             ))),
-            Ok(acked) => Ok(acked),
+            Ok(acked) => {
+                report_response(&hosted.partition, acked.index);
+                Ok(acked)
+            }
         };
         complete(waiter, outcome, &self.metrics, &mut self.wakes);
     }

@@ -49,6 +49,8 @@ pub(super) enum View {
     Cache,
     /// A direct read: the device, after writing back what is dirty.
     Direct,
+    /// The device alone: what every power loss leaves.
+    Durable,
 }
 
 /// The changes to a file that a power loss discarded.
@@ -104,6 +106,11 @@ impl Content {
         self.lens.last().copied().unwrap_or(0)
     }
 
+    /// The length that the file has at least after a power loss.
+    fn durable_len(&self) -> u64 {
+        self.lens.iter().copied().min().unwrap_or(0)
+    }
+
     /// The number of dirty sectors.
     pub(super) fn dirty_sectors(&self) -> usize {
         self.dirty.len()
@@ -123,13 +130,20 @@ impl Content {
     /// zeros.
     pub(super) fn read(&self, pos: u64, buf: &mut [u8], view: View) {
         buf.fill(0);
-        let end = pos.saturating_add(buf.len() as u64).min(self.len());
+        let len = match view {
+            View::Cache | View::Direct => self.len(),
+            View::Durable => self.durable_len(),
+        };
+        let end = pos.saturating_add(buf.len() as u64).min(len);
         if pos >= end {
             return;
         }
         for (&number, sector) in self.sectors.range(sector_of(pos)..sectors_for(end)) {
-            let shows_cache =
-                view == View::Cache || self.dirty.contains(&number) || self.stale.contains(&number);
+            let shows_cache = match view {
+                View::Cache => true,
+                View::Direct => self.dirty.contains(&number) || self.stale.contains(&number),
+                View::Durable => false,
+            };
             let block = if shows_cache {
                 &sector.cache
             } else {
@@ -324,10 +338,16 @@ impl Content {
         for _ in 0..surviving {
             self.commit_oldest_length();
         }
+        self.lose_unsynced();
+        lost
+    }
+
+    /// Simulates a power loss that no unsynced change survives.
+    pub(super) fn lose_unsynced(&mut self) {
+        self.dirty.clear();
         self.lens.truncate(1);
         self.stale.clear();
         self.discard_cache();
-        lost
     }
 
     /// Changes one to eight bytes of a sector, in cache and device alike.

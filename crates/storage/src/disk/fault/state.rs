@@ -459,7 +459,7 @@ impl DiskState {
     ) -> io::Result<usize> {
         match view {
             View::Cache => self.stats.reads += 1,
-            View::Direct => self.stats.device_reads += 1,
+            View::Direct | View::Durable => self.stats.device_reads += 1,
         }
         let struck = self.take_fault(&[Fault::ReadError], path).is_some();
         let file = self.tree.file(ino)?;

@@ -83,6 +83,15 @@ impl Tree {
         Ok(at)
     }
 
+    /// The file at `path`, if its name and those of its directories are durable.
+    pub(super) fn durable_file(&self, path: &Path) -> Option<&Content> {
+        let mut at = ROOT;
+        for name in names(path).ok()? {
+            at = *self.dir(at).ok()?.dev.get(&name)?;
+        }
+        self.file(at).ok()
+    }
+
     /// The directory that holds, or would hold, the entry at `path`, and its name there.
     pub(super) fn parent(&self, path: &Path) -> io::Result<Key> {
         let mut names = names(path)?;
@@ -272,6 +281,12 @@ impl Tree {
                 lost += group.len() as u64;
             }
         }
+        self.lose_unsynced_entries();
+        lost
+    }
+
+    /// Reverts every directory to its durable entries.
+    pub(super) fn lose_unsynced_entries(&mut self) {
         for node in self.nodes.values_mut() {
             if let Node::Dir(dir) = node {
                 dir.cache = dir.dev.clone();
@@ -280,7 +295,6 @@ impl Tree {
         self.renames.clear();
         self.unnamed.clear();
         self.close_all();
-        lost
     }
 
     /// Registers a new handle or map of the inode.

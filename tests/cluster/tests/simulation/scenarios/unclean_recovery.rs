@@ -61,6 +61,7 @@ async fn hosts(cluster: &Cluster, topic: &str) -> Vec<i32> {
 
 #[apply(scenario!)]
 async fn a_partition_recovers_from_one_replica_and_fences_the_old_majority() {
+    timberline_test_cluster::simulation::suspend_promises();
     let mut cluster = Cluster::of(5);
     cluster.start_all().await;
     cluster.all_live().await;
@@ -181,6 +182,7 @@ async fn a_partition_recovers_from_one_replica_and_fences_the_old_majority() {
 
 #[apply(scenario!)]
 async fn an_interrupted_recovery_completes_at_the_next_start() {
+    timberline_test_cluster::simulation::suspend_promises();
     let mut cluster = Cluster::of(5);
     cluster.start_all().await;
     cluster.all_live().await;
@@ -210,6 +212,7 @@ async fn an_interrupted_recovery_completes_at_the_next_start() {
 
 #[apply(scenario!)]
 async fn a_cluster_recovers_from_one_broker_and_rejects_old_directories() {
+    timberline_test_cluster::simulation::suspend_promises();
     let mut cluster = Cluster::start(3).await;
     cluster.all_live().await;
     cluster.topic("t", 1, 3).await;

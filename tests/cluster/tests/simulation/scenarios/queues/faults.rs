@@ -83,6 +83,7 @@ async fn stopping_a_broker_does_not_fail_the_attempts_in_progress() {
 
 #[apply(scenario!)]
 async fn offsets_reused_after_unclean_recovery_are_delivered() {
+    timberline_test_cluster::simulation::suspend_promises();
     let mut site = Site::start(5, &[]).await;
     site.write(&["kept"]).await;
     let worker = site.worker().await;

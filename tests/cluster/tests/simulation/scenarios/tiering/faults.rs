@@ -191,6 +191,7 @@ async fn objects_of_local_records_are_uploaded_again_and_a_lost_manifest_is_rebu
 
 #[apply(scenario!)]
 async fn after_unclean_recovery_the_discarded_records_are_not_served_from_the_store() {
+    timberline_test_cluster::simulation::suspend_promises();
     let mut tiered = Tiered::start(5, |_| {}).await;
     tiered.create(1, 3).await;
     tiered.write(0, 0..11).await;
