@@ -3,6 +3,7 @@
 pub mod transactions;
 
 use std::collections::VecDeque;
+use std::io;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -23,18 +24,26 @@ pub struct Client {
 
 impl Client {
     pub async fn connect(address: SocketAddr) -> Client {
-        Client {
-            stream: tcp(address).await.unwrap(),
+        Client::try_connect(address).await.unwrap()
+    }
+
+    pub async fn try_connect(address: SocketAddr) -> io::Result<Client> {
+        Ok(Client {
+            stream: tcp(address).await?,
             next: 0,
             pending: VecDeque::new(),
-        }
+        })
     }
 
     pub async fn send<R: Request>(&mut self, request: &R, version: i16) {
+        self.try_send(request, version).await.unwrap();
+    }
+
+    pub async fn try_send<R: Request>(&mut self, request: &R, version: i16) -> io::Result<()> {
         self.next += 1;
         let frame = frame::request(request, version, self.next, "a-test").concat();
-        self.stream.write_all(&frame).await.unwrap();
         self.pending.push_back(version);
+        self.stream.write_all(&frame).await
     }
 
     /// Sends length-prefixed bytes without a request header.
@@ -49,26 +58,35 @@ impl Client {
         self.pending.pop_back();
     }
 
+    async fn read_frame(&mut self) -> io::Result<Bytes> {
+        let mut bytes = vec![0; self.stream.read_u32().await? as usize];
+        self.stream.read_exact(&mut bytes).await?;
+        Ok(bytes.into())
+    }
+
     /// Returns the next frame, or `None` if the broker closed the connection.
     pub async fn frame(&mut self) -> Option<Bytes> {
-        let read = async {
-            let length = self.stream.read_u32().await.ok()?;
-            let mut bytes = vec![0; length as usize];
-            self.stream.read_exact(&mut bytes).await.ok()?;
-            Some(Bytes::from(bytes))
-        };
-        let read = tokio::time::timeout(TEST_TIMEOUT, read);
-        read.await.expect("an answer, or the end, in time")
+        let read = tokio::time::timeout(TEST_TIMEOUT, self.read_frame());
+        read.await.expect("an answer, or the end, in time").ok()
     }
 
     /// The response to the oldest pending request.
     pub async fn receive<R: Request>(&mut self) -> R::Response {
-        let frame = self.frame().await.expect("an answer");
+        let received = tokio::time::timeout(TEST_TIMEOUT, self.try_receive::<R>());
+        received
+            .await
+            .expect("an answer in time")
+            .expect("an answer")
+    }
+
+    /// Like [`Client::receive`], without a timeout.
+    pub async fn try_receive<R: Request>(&mut self) -> io::Result<R::Response> {
+        let frame = self.read_frame().await?;
         let version = self.pending.pop_front().unwrap();
         let (id, response) = frame::read_response::<R>(frame, version).unwrap();
         let expected = self.next - self.pending.len() as i32;
         assert_eq!(id, expected, "answers come in the order of requests");
-        response
+        Ok(response)
     }
 
     pub async fn call<R: Request>(&mut self, request: &R, version: i16) -> R::Response {

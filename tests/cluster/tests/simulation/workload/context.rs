@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use rand::seq::IndexedRandom;
 use timberline_client::{
     Admin, Client, ClientOptions, ConfigChange, Error, NewTopic, Producer, ProducerOptions, Reason,
 };
 use timberline_storage::disk::FaultDisk;
 use timberline_test_cluster::Cluster;
 use timberline_test_cluster::simulation::elapsed;
+use uuid::Uuid;
 
 use super::history::History;
 
@@ -30,7 +32,11 @@ pub(super) enum Feature {
     Tiering,
     Restores,
     Moves,
+    Kafka,
+    KafkaTransactions,
+    Overload,
     Crashes,
+    LostDisk,
     Partitions,
     WrongClock,
     SlowDisks,
@@ -40,9 +46,10 @@ pub(super) enum Feature {
 
 impl Feature {
     /// Leaving some out finds more bugs, because one fault often hides the effect of another.
+    /// `SIM_FEATURES` names the product's features, and leaves only the faults to chance.
     pub(super) fn choose() -> Vec<Feature> {
         use Feature::*;
-        let all = [
+        let product = [
             Transactions,
             Groups,
             Handlers,
@@ -53,19 +60,38 @@ impl Feature {
             Tiering,
             Restores,
             Moves,
+            Kafka,
+            KafkaTransactions,
+        ];
+        let faults = [
+            Overload,
             Crashes,
+            LostDisk,
             Partitions,
             WrongClock,
             SlowDisks,
             FullDisks,
             FailingStore,
         ];
-        all.into_iter().filter(|_| rand::random()).collect()
+        let by_name = |name| {
+            *product
+                .iter()
+                .find(|feature| format!("{feature:?}") == name)
+                .expect("no such feature")
+        };
+        let mut chosen: Vec<Feature> = match std::env::var("SIM_FEATURES") {
+            Ok(names) => names.split(',').map(by_name).collect(),
+            Err(_) => product.into_iter().filter(|_| rand::random()).collect(),
+        };
+        chosen.extend(faults.into_iter().filter(|_| rand::random()));
+        chosen
     }
 }
 
 pub(super) struct Context {
     features: Vec<Feature>,
+    /// The replication factor of the applications' topics.
+    pub(super) replicas: usize,
     pub(super) addresses: Vec<String>,
     pub(super) store: String,
     pub(super) client: Client,
@@ -73,16 +99,23 @@ pub(super) struct Context {
     /// Each broker's disk. A crash replaces it with a copy.
     pub(super) disks: RefCell<BTreeMap<i32, FaultDisk>>,
     pub(super) histories: RefCell<BTreeMap<(&'static str, i32), &'static History>>,
+    topic_ids: RefCell<BTreeMap<String, Uuid>>,
     pub(super) has_faults: Cell<bool>,
     /// Makes all brokers crash at once.
     pub(super) outage: tokio::sync::Notify,
 }
 
 impl Context {
-    pub(super) async fn new(cluster: &Cluster, features: Vec<Feature>) -> &'static Context {
+    pub(super) async fn new(
+        cluster: &Cluster,
+        features: Vec<Feature>,
+        replicas: usize,
+    ) -> &'static Context {
         let client = connect(&cluster.addresses(), None).await;
         Box::leak(Box::new(Context {
             features,
+            replicas,
+            topic_ids: RefCell::default(),
             addresses: cluster.addresses(),
             store: cluster.at(1).config.tier.url.clone(),
             admin: client.admin(),
@@ -105,8 +138,8 @@ impl Context {
 
     /// Whether a fault of this run can cause elections.
     pub(super) fn has_failovers(&self) -> bool {
-        use Feature::{Crashes, FullDisks, Partitions, SlowDisks};
-        [Crashes, Partitions, SlowDisks, FullDisks]
+        use Feature::{Crashes, FullDisks, LostDisk, Partitions, SlowDisks};
+        [Crashes, LostDisk, Partitions, SlowDisks, FullDisks]
             .into_iter()
             .any(|fault| self.has(fault))
     }
@@ -128,8 +161,13 @@ impl Context {
         }
     }
 
+    /// The ID of a topic that [`Context::create`] has created.
+    pub(super) fn topic_id(&self, topic: &str) -> Uuid {
+        self.topic_ids.borrow()[topic]
+    }
+
     pub(super) fn history(&self, topic: &'static str, partition: i32) -> &'static History {
-        let new = || &*Box::leak(Box::new(History::new(topic, partition)));
+        let new = || &*Box::leak(Box::new(History::new(self, topic, partition)));
         self.histories
             .borrow_mut()
             .entry((topic, partition))
@@ -139,7 +177,7 @@ impl Context {
     /// Creates a topic with short segments. With tiering, closed segments are evicted at once.
     pub(super) async fn create(&self, name: &str, partitions: i32, settings: &[(&str, &str)]) {
         let mut topic = NewTopic::new(name, partitions)
-            .replication_factor(3)
+            .replication_factor(self.replicas as i32)
             .config("segment.ms", "3000");
         if self.has(Feature::Tiering) {
             topic = topic
@@ -156,6 +194,12 @@ impl Context {
             }
         })
         .await;
+        let found = retry("the topic is found", async || {
+            self.client.metadata(name).await
+        })
+        .await;
+        let id = found.topic_id.to_string().parse().unwrap();
+        self.topic_ids.borrow_mut().insert(name.to_owned(), id);
     }
 
     pub(super) async fn configure(&self, topic: &str, key: &str, value: &str) {
@@ -177,12 +221,7 @@ impl Context {
 
     /// Waits until no broker has more than `bytes_max` in the files of a topic.
     pub(super) async fn await_size_on_disk(&self, topic: &str, bytes_max: u64) {
-        let id = retry("the topic is found", async || {
-            self.client.metadata(topic).await
-        })
-        .await
-        .topic_id;
-        let id = id.to_string().replace('-', "");
+        let id = self.topic_id(topic).simple().to_string();
         retry("deleted records leave the disks", async || {
             self.disks.borrow().iter().try_for_each(|(broker, disk)| {
                 let mut files = disk.files();
@@ -212,6 +251,32 @@ pub(super) async fn pause(ms: RangeInclusive<u64>) {
     tokio::time::sleep(Duration::from_millis(rand::random_range(ms))).await;
 }
 
+pub(super) fn pick<T: Copy>(choices: &[T]) -> T {
+    *choices.choose(&mut rand::rng()).unwrap()
+}
+
+/// Fails the run if no fault of the workload explains the error.
+pub(super) fn assert_explained(error: &(dyn std::error::Error + 'static)) {
+    use Reason::*;
+    let causes = std::iter::successors(Some(error), |error| error.source());
+    for reason in causes.filter_map(|cause| cause.downcast_ref::<Error>()?.reason()) {
+        assert!(
+            !matches!(
+                reason,
+                OutOfOrderSequence
+                    | DuplicateSequence
+                    | UnknownProducer
+                    | CorruptBatch
+                    | MalformedMessage
+                    | DataDamaged
+                    | OffsetMismatch
+                    | Internal
+            ),
+            "a client must never get this error: {error}"
+        );
+    }
+}
+
 pub(super) type Attempt<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
 /// Fails an attempt with the state that it has seen.
@@ -224,20 +289,23 @@ pub(super) fn ensure(holds: bool, seen: impl std::fmt::Debug) -> Attempt {
 }
 
 /// Repeats an attempt until it succeeds, or panics with its last error.
-pub(super) async fn retry<T, E: std::fmt::Display>(
+pub(super) async fn retry<T, E: Into<Box<dyn std::error::Error>>>(
     goal: &str,
     mut attempt: impl AsyncFnMut() -> Result<T, E>,
 ) -> T {
     let began = elapsed();
     loop {
-        match tokio::time::timeout(PROGRESS_TIMEOUT, attempt()).await {
+        let error = match tokio::time::timeout(PROGRESS_TIMEOUT, attempt()).await {
             Ok(Ok(value)) => return value,
-            Ok(Err(error)) if elapsed() < began + PROGRESS_TIMEOUT => {
-                tracing::debug!(goal, %error, "retrying")
-            }
-            Ok(Err(error)) => panic!("no progress: {goal}: {error}"),
+            Ok(Err(error)) => error.into(),
             Err(_) => panic!("no progress: {goal}: the call hangs"),
-        }
+        };
+        assert_explained(&*error);
+        assert!(
+            elapsed() < began + PROGRESS_TIMEOUT,
+            "no progress: {goal}: {error}"
+        );
+        tracing::debug!(goal, %error, "retrying");
         tokio::time::sleep(
             (elapsed() - began).clamp(Duration::from_millis(400), Duration::from_secs(8)) / 8,
         )

@@ -105,7 +105,9 @@ pub(super) async fn check_without_store(context: &Context, cluster: &Cluster) {
     })
     .await;
     let record = retry("INV-18: a local record is read", async || {
-        receive(consumer.recv()).await.ok_or(last)
+        receive(consumer.recv())
+            .await
+            .ok_or("no record has arrived")
     })
     .await;
     history.observe_from(last, &[record]);

@@ -2,34 +2,25 @@
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
-use std::path::Path;
 use std::time::Duration;
 
 use futures::future::join_all;
 use rand::seq::IndexedRandom;
-use timberline_storage::disk::{Disk, FaultDisk};
+use timberline_runtime::RarePath;
 use timberline_test_cluster::simulation::{CLIENTS, Condition, change, elapsed, next_step};
 use timberline_test_cluster::{Cluster, Member};
 use tokio::time::timeout;
 
-use super::context::{Context, Feature, pause, retry};
-use super::history::History;
-use super::retention::trim;
+use super::context::{Context, Feature, pause, pick, retry};
+use super::full_disks::fill_disks;
 
 /// The time at which the faults end.
 const END: Duration = Duration::from_secs(20);
-/// Shorter than the timeout of the applications, which wait for the same space.
-const TRIM_TIMEOUT: Duration = Duration::from_secs(90);
-const FILLER_BYTES: usize = 250_000;
 
 /// Pauses, but not beyond the end. Returns whether another fault may begin.
-async fn wait(ms: RangeInclusive<u64>) -> bool {
+pub(super) async fn wait(ms: RangeInclusive<u64>) -> bool {
     let _ = timeout(END.saturating_sub(elapsed()), pause(ms)).await;
     elapsed() < END
-}
-
-fn pick<T: Copy>(choices: &[T]) -> T {
-    *choices.choose(&mut rand::rng()).unwrap()
 }
 
 /// Returns with every broker running on a healthy host.
@@ -37,13 +28,13 @@ pub(super) async fn run(context: &Context, cluster: &mut Cluster) {
     let hosts = Vec::from_iter(cluster.up().map(Member::host));
     // The guarantees hold while a majority of the clocks is right.
     let wrong_clock = [pick(&hosts)];
+    // The guarantees hold while only one replica has lost data.
+    let victim = context.has(Feature::LostDisk).then(|| pick(&hosts));
     tokio::join!(
-        join_all(
-            cluster
-                .members
-                .values_mut()
-                .map(|member| crash(context, member))
-        ),
+        join_all(cluster.members.values_mut().map(|member| {
+            let loses_data = victim == Some(member.host());
+            crash(context, member, loses_data)
+        })),
         partition(context, &hosts),
         fill_disks(context),
         write_back(context),
@@ -99,14 +90,28 @@ async fn degrade(
     }
 }
 
-async fn crash(context: &Context, member: &mut Member) {
+/// Replaces the disk of a stopped broker, or destroys the end of its logs.
+fn lose_data(member: &mut Member) {
+    let how = pick(&["lost disk", "truncated journal"]);
+    tracing::info!(broker = member.id, how, "fault");
+    if how == "lost disk" {
+        RarePath::LostDisk.reach();
+        return member.lose_disk();
+    }
+    let journal = member.config.storage.data_dir.join("journal");
+    let len = rand::random_range(0..member.config.storage.journal_bytes.0 / 2);
+    member.disk.truncate_outside(&journal, len).unwrap();
+}
+
+/// With `loses_data`, one of the crashes destroys data that was synced.
+async fn crash(context: &Context, member: &mut Member, mut loses_data: bool) {
     let is_due = async || {
         tokio::select! {
             continues = wait(500..=16_000) => continues,
             () = context.outage.notified() => true,
         }
     };
-    while context.has(Feature::Crashes) && is_due().await {
+    while (context.has(Feature::Crashes) || loses_data) && is_due().await {
         assert_eq!(member.broker().given_up(), None);
         let how = pick(&["stop", "kill", "power loss", "power loss"]);
         tracing::info!(broker = member.id, how, "fault");
@@ -114,6 +119,9 @@ async fn crash(context: &Context, member: &mut Member) {
             member.stop().await;
         }
         member.crash(how == "power loss").await;
+        if std::mem::take(&mut loses_data) {
+            lose_data(member);
+        }
         context
             .disks
             .borrow_mut()
@@ -166,63 +174,4 @@ async fn partition(context: &Context, hosts: &[IpAddr]) {
             .for_each(|other| turmoil::release(host, *other));
         tracing::info!("the network is repaired");
     }
-}
-
-/// Sets each disk's capacity. It is set twice, because a crash may be copying a disk.
-async fn resize_disks(context: &Context, capacity: impl Fn(&FaultDisk) -> Option<u64>) {
-    for _ in 0..2 {
-        context
-            .disks
-            .borrow()
-            .values()
-            .for_each(|disk| disk.set_capacity(capacity(disk)));
-        next_step().await;
-        next_step().await;
-    }
-}
-
-/// Fills all disks with one topic. A trim must then free them, without more space.
-async fn fill_disks(context: &Context) {
-    if !context.has(Feature::FullDisks) {
-        return;
-    }
-    context
-        .create(
-            "filler",
-            1,
-            &[
-                ("remote.storage.enable", "false"),
-                ("segment.bytes", "1048576"),
-            ],
-        )
-        .await;
-    let (producer, history) = (context.producer().await, History::new("filler", 0));
-    wait(0..=10_000).await;
-    for _ in 0..8 {
-        history.write(&producer, FILLER_BYTES).await;
-    }
-    tracing::info!(fault = ?Feature::FullDisks, "fault");
-    let root = Path::new("/");
-    // With little free space, another program has taken the margin.
-    resize_disks(context, |disk| {
-        Some(
-            disk.total_bytes(root).ok()? - disk.free_bytes(root).ok()?
-                + pick(&[0, 1 << 20, 3 << 20]),
-        )
-    })
-    .await;
-    while history.write(&producer, FILLER_BYTES).await {}
-    let trimmed = retry("a trim is committed", async || {
-        trim(context, "filler", None).await
-    });
-    let start = timeout(TRIM_TIMEOUT, trimmed)
-        .await
-        .expect("a full cluster is trimmed");
-    assert!(start >= history.end(), "the trim has stopped at {start}");
-    let freed = context.await_size_on_disk("filler", 3 << 19);
-    timeout(TRIM_TIMEOUT, freed)
-        .await
-        .expect("a full cluster is trimmed, and deleted records leave the disks");
-    tracing::info!(fault = ?Feature::FullDisks, "a fault ends");
-    resize_disks(context, |_| None).await;
 }

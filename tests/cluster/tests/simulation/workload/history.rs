@@ -9,9 +9,10 @@ use timberline_client::{
     Client, ConsumedRecord, Consumer, ConsumerOptions, Isolation, OffsetReset, Position, Producer,
     ProducerRecord,
 };
-use timberline_test_cluster::simulation::elapsed;
+use timberline_test_cluster::simulation::{durable_offset, elapsed};
+use uuid::Uuid;
 
-use super::context::{ensure, receive, retry};
+use super::context::{Context, assert_explained, ensure, receive, retry};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Write {
@@ -24,6 +25,7 @@ pub(super) struct Write {
 
 pub(super) struct History {
     pub(super) topic: &'static str,
+    topic_id: Uuid,
     pub(super) partition: i32,
     pub(super) writes: RefCell<Vec<Write>>,
     by_offset: RefCell<BTreeMap<i64, usize>>,
@@ -49,15 +51,27 @@ pub(super) fn number(stored: &Option<Bytes>) -> usize {
 }
 
 impl History {
-    pub(super) fn new(topic: &'static str, partition: i32) -> History {
+    pub(super) fn new(context: &Context, topic: &'static str, partition: i32) -> History {
         History {
             topic,
+            topic_id: context.topic_id(topic),
             partition,
             writes: RefCell::default(),
             by_offset: RefCell::default(),
             start_max: Cell::new(0),
             is_complete: Cell::new(false),
         }
+    }
+
+    /// Numbers a record that is about to be sent.
+    pub(super) fn next_number(&self) -> usize {
+        let mut writes = self.writes.borrow_mut();
+        writes.push(Write {
+            sent_at: elapsed(),
+            seen: None,
+            is_rejected: false,
+        });
+        writes.len() - 1
     }
 
     /// Returns whether the record was acknowledged.
@@ -73,12 +87,7 @@ impl History {
         producer: &Producer,
         fill: impl FnOnce(usize, ProducerRecord) -> ProducerRecord,
     ) -> bool {
-        let number = self.writes.borrow().len();
-        self.writes.borrow_mut().push(Write {
-            sent_at: elapsed(),
-            seen: None,
-            is_rejected: false,
-        });
+        let number = self.next_number();
         let record = fill(
             number,
             ProducerRecord::new(self.topic).with_partition(self.partition),
@@ -88,6 +97,7 @@ impl History {
             Ok(written) => self.observe(written.offset, number),
             Err(error) => {
                 tracing::info!(self.topic, self.partition, number, %error, "a write failed");
+                assert_explained(error);
                 let write = &mut self.writes.borrow_mut()[number];
                 write.is_rejected = !error.outcome_unknown();
                 assert!(
@@ -110,6 +120,10 @@ impl History {
 
     /// Records that a response has placed a record at an offset.
     pub(super) fn observe(&self, offset: i64, number: usize) {
+        assert!(
+            offset < durable_offset(self.topic_id, self.partition),
+            "INV-1, INV-3: a client has seen offset {offset} of {self} before it was durable"
+        );
         let known = *self.by_offset.borrow_mut().entry(offset).or_insert(number);
         assert_eq!(
             known, number,

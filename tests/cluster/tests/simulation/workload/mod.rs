@@ -8,9 +8,11 @@ mod context;
 mod delays;
 mod events;
 mod faults;
+mod full_disks;
 mod groups;
 mod handlers;
 mod history;
+mod kafka;
 mod operations;
 mod operator;
 mod queues;
@@ -22,11 +24,11 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::try_join_all;
-use timberline_broker::config::{BrokerConfig, Span};
-use timberline_test_cluster::Cluster;
+use timberline_broker::config::{BrokerConfig, ByteSize, Maybe, Span};
+use timberline_test_cluster::{Cluster, simulation};
 use tokio::task::spawn_local;
 
-use self::context::{Context, Feature};
+use self::context::{Context, Feature, pick};
 
 /// Configures a cluster with its own store, and with timers that fire several times during a run.
 fn cluster(brokers: i32, has_backup: bool) -> Cluster {
@@ -38,6 +40,10 @@ fn cluster(brokers: i32, has_backup: bool) -> Cluster {
         config.storage.data_dir = files.join(member.id.to_string());
         std::fs::create_dir(&config.storage.data_dir).unwrap();
         config.listen.grpc.set_port(7071);
+        config.listen.kafka = Maybe(Some((config.listen.grpc.ip(), kafka::PORT).into()));
+        // The smallest size is below the range of the setting, so that a light load fills the journal.
+        config.storage.journal_bytes = ByteSize(pick(&[256 << 10, 1 << 20, 2 << 20, 2 << 20]));
+        config.storage.direct_sync_bytes = ByteSize(pick(&[4 << 10, 32 << 10, 256 << 10]));
         config.broker.shards = rand::random_range(1..=2);
         config.cluster.election_timeout = BrokerConfig::default().cluster.election_timeout;
         config.log.housekeeping_interval = Span(500);
@@ -51,12 +57,20 @@ fn cluster(brokers: i32, has_backup: bool) -> Cluster {
 }
 
 pub(crate) async fn run() {
-    let features = Feature::choose();
-    tracing::info!(?features, "starting the workload");
-    let brokers = 3 + i32::from(features.contains(&Feature::Moves));
+    let (mut features, replicas) = (Feature::choose(), pick(&[1, 3, 3, 3, 3, 3, 3, 5]));
+    features.retain(|feature| *feature != Feature::LostDisk || replicas > 1);
+    tracing::info!(?features, replicas, "starting the workload");
+    let brokers = replicas.max(3) as i32 + i32::from(features.contains(&Feature::Moves));
     let mut cluster = cluster(brokers, features.contains(&Feature::Restores));
+    if features.contains(&Feature::Overload) {
+        // Below the range of the setting, so that small batches reach the limit.
+        for member in cluster.members.values_mut() {
+            member.config.limits.partition_in_flight_bytes = ByteSize(4 << 10);
+        }
+    }
+    simulation::sample_recoveries();
     cluster.start_all().await;
-    let context = Context::new(&cluster, features).await;
+    let context = Context::new(&cluster, features, replicas).await;
     events::create(context).await;
 
     let optional = [
@@ -71,6 +85,11 @@ pub(crate) async fn run() {
         (Feature::Queues, queues::run(context).boxed_local()),
         (Feature::Delays, delays::run(context).boxed_local()),
         (Feature::Restores, restores::run(context).boxed_local()),
+        (Feature::Kafka, kafka::records::run(context).boxed_local()),
+        (
+            Feature::KafkaTransactions,
+            kafka::transactions::run(context).boxed_local(),
+        ),
         (
             Feature::Moves,
             operator::move_partitions(context).boxed_local(),
@@ -93,7 +112,7 @@ pub(crate) async fn run() {
 /// Ten minutes of a cluster of three with about ten records per second.
 pub(crate) async fn benchmark() {
     let cluster = Cluster::start_for_failover(3).await;
-    let context = Context::new(&cluster, Vec::new()).await;
+    let context = Context::new(&cluster, Vec::new(), 3).await;
     context.create("t", 3, &[]).await;
     let producer = context.producer().await;
     for partition in (0..3).cycle().take(6000) {

@@ -14,7 +14,7 @@ pub(super) async fn run(context: &Context) {
         partitions.any(|partition| partition.replicas.contains(&broker))
     };
     if rand::random() {
-        for factor in [4, 3] {
+        for factor in [context.replicas + 1, context.replicas] {
             let Some(topics) = change_factor(admin, factor).await else {
                 return;
             };
@@ -29,7 +29,9 @@ pub(super) async fn run(context: &Context) {
         }
         return;
     }
-    if let Ok(drain) = admin.drain_broker(broker).await
+    // An only replica has nobody to take over its leadership.
+    if context.replicas > 1
+ && let Ok(drain) = admin.drain_broker(broker).await
         && let Some(topics) = outcome(admin, drain).await
         // After a failure, a drained broker may be the only one that can be elected.
         && !context.has_failovers()

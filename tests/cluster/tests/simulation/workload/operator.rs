@@ -8,6 +8,7 @@ use timberline_storage::verify_directory;
 use timberline_test_cluster::Cluster;
 
 use super::context::{Context, ensure, retry};
+use super::retention;
 
 pub(super) async fn move_partitions(context: &Context) {
     let (admin, mut brokers) = (&context.admin, Vec::from_iter(context.brokers()));
@@ -16,14 +17,24 @@ pub(super) async fn move_partitions(context: &Context) {
             super::operations::run(context).await;
         }
         let topics = admin.list_topics(true).await.unwrap_or_default();
-        let Some(topic) = topics.choose(&mut rand::rng()) else {
+        // A new replica of a trimmed log needs a snapshot.
+        let trimmed = topics
+            .iter()
+            .find(|topic| topic.name == retention::TOPIC && rand::random());
+        let Some(topic) = trimmed.or(topics.choose(&mut rand::rng())) else {
             continue;
         };
         let partition = rand::random_range(0..topic.partitions.len() as i32);
         brokers.shuffle(&mut rand::rng());
+        // Internal topics keep their three replicas.
+        let replicas = if topic.name.starts_with("__") {
+            3
+        } else {
+            context.replicas
+        };
         let result = match rand::random_ratio(2, 3) {
             true => admin
-                .move_partition(&topic.name, partition, &brokers[..3], false)
+                .move_partition(&topic.name, partition, &brokers[..replicas], false)
                 .await
                 .map(drop),
             false => admin
@@ -74,7 +85,10 @@ pub(super) async fn await_health(context: &Context, cluster: &Cluster) {
     retry("the cluster is healthy", async || {
         let health = context.admin.cluster_health().await?;
         ensure(health.problems.is_empty(), &health.problems)?;
-        ensure(health.status.rack_loss_survivable, "INV-10")
+        ensure(
+            health.status.rack_loss_survivable || context.replicas == 1,
+            "INV-10",
+        )
     })
     .await;
     for member in cluster.members.values() {

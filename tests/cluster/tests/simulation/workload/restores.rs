@@ -85,7 +85,7 @@ async fn restore_topic(context: &Context, (point, window): &Taken) {
 async fn restore_cluster(context: &Context, (point, window): &Taken) {
     let mut cluster = super::cluster(1, true);
     cluster.start_all().await;
-    let target = Context::new(&cluster, Vec::new()).await;
+    let target = Context::new(&cluster, Vec::new(), 1).await;
     let mut request = ClusterRestore::new(&context.store);
     (request.number, request.force, request.download) = (Some(point.number), true, rand::random());
     retry("the cluster is restored", async || {

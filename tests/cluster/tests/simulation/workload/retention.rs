@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 use super::context::{Attempt, Context, Feature, ensure, pause, retry};
 use super::history::{offset, read};
 
-const TOPIC: &str = "limited";
+pub(super) const TOPIC: &str = "limited";
 const VALUE_BYTES: usize = 100_000;
 /// The limit in records.
 const RETAINED: i64 = 20;

@@ -8,7 +8,7 @@ use timberline_client::{
     TransactionOptions, TransactionalProducer,
 };
 
-use super::context::{Attempt, Context, pause, receive, retry};
+use super::context::{Attempt, Context, assert_explained, pause, receive, retry};
 use super::history::{consumer, read};
 use super::{events, groups};
 
@@ -110,10 +110,11 @@ async fn copy(context: &Context, transactions: &Transactions, name: &str) {
         let mut producer = retry("a transactional producer starts", start).await;
         let mut member = groups::join(context, GROUP).await;
         let error = loop {
-            if let Err(error) = copy_some(&mut producer, &mut member, transactions).await
-                && (rand::random() || member.rewind().await.is_err())
-            {
-                break error;
+            if let Err(error) = copy_some(&mut producer, &mut member, transactions).await {
+                assert_explained(&*error);
+                if rand::random() || member.rewind().await.is_err() {
+                    break error;
+                }
             }
             context.confirmed(100);
         };
