@@ -157,3 +157,8 @@ pub(crate) fn report_promise(_: crate::Promise) {}
 
 #[inline]
 pub(crate) fn report_path(_: crate::RarePath) {}
+
+#[inline]
+pub(crate) fn is_forced(_: crate::RarePath) -> bool {
+    false
+}

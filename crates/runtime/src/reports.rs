@@ -87,6 +87,8 @@ rare_paths! {
     BlockedTrim,
     /// A log has its lost tail back from a peer.
     RepairedTail,
+    /// A coordinator's snapshot replaces its log.
+    CoordinatorSnapshot,
     /// A batch is recognized as a retry.
     DuplicateBatch,
     /// A pipelined batch arrives after its predecessor was rejected.
@@ -97,6 +99,8 @@ rare_paths! {
     SeveralAborts,
     /// A producer writes after its transaction has timed out.
     WriteAfterTimeout,
+    /// A batch arrives after its transaction has ended.
+    WriteAfterEnd,
     /// A trim of part of a log frees full disks.
     PartialTrim,
     /// A broker returns with an empty disk.
@@ -108,5 +112,11 @@ impl RarePath {
     #[inline]
     pub fn reach(self) {
         crate::selected::report_path(self);
+    }
+
+    /// Whether a simulation wants the path taken now, because its run is too short to need it.
+    #[inline]
+    pub fn is_forced(self) -> bool {
+        crate::selected::is_forced(self)
     }
 }

@@ -37,6 +37,11 @@ pub trait Environment {
 
     /// Counts a rare path.
     fn reach(&self, _path: RarePath) {}
+
+    /// See [`RarePath::is_forced`].
+    fn forces(&self, _path: RarePath) -> bool {
+        false
+    }
 }
 
 thread_local! {
@@ -62,6 +67,12 @@ pub(crate) fn report_path(path: RarePath) {
     if let Some(environment) = ENVIRONMENT.get() {
         environment.reach(path);
     }
+}
+
+pub(crate) fn is_forced(path: RarePath) -> bool {
+    ENVIRONMENT
+        .get()
+        .is_some_and(|environment| environment.forces(path))
 }
 
 pub(crate) fn is_active() -> bool {

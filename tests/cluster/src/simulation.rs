@@ -55,6 +55,7 @@ struct World {
     hosts: RefCell<BTreeMap<IpAddr, HostState>>,
     commands: RefCell<Vec<Command>>,
     promises: RefCell<Promises>,
+    forces_rare_paths: Cell<bool>,
     reached: RefCell<BTreeMap<RarePath, u64>>,
 }
 
@@ -122,6 +123,10 @@ impl Environment for World {
 
     fn reach(&self, path: RarePath) {
         *self.reached.borrow_mut().entry(path).or_default() += 1;
+    }
+
+    fn forces(&self, _path: RarePath) -> bool {
+        self.forces_rare_paths.get() && rand::random_ratio(1, 6)
     }
 }
 
@@ -246,6 +251,11 @@ pub(crate) fn register_directory(member: &crate::Member) {
 /// From now on, also verifies some promises by a whole recovery. No file may be damaged while its broker runs.
 pub fn sample_recoveries() {
     world().promises.borrow_mut().samples_recoveries = true;
+}
+
+/// From now on, brokers sometimes do what only a long history would otherwise require.
+pub fn force_rare_paths() {
+    world().forces_rare_paths.set(true);
 }
 
 /// Stops verifying promises, for a test that destroys what they rely on.

@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::{BatchBuilder, BatchOptions, Limits};
 use timberline_replica::WriteOptions;
+use timberline_runtime::RarePath;
 use timberline_state::groups::topics::Topics;
 use timberline_state::machine::{Now, Runner, StateMachine};
 use tokio::sync::oneshot;
@@ -190,7 +191,11 @@ impl<M: StateMachine> Driver<M> {
                 return Err("a batch was not committed");
             }
         };
+        if RarePath::CoordinatorSnapshot.is_forced() {
+            self.runner.force_snapshot();
+        }
         if let Some(log_start) = self.runner.batch_committed(acked.base_offset) {
+            RarePath::CoordinatorSnapshot.reach();
             // Ignore the result: the next snapshot trims again.
             let (reply, _) = oneshot::channel();
             let replica = self.partition.replica;

@@ -1,6 +1,8 @@
 //! Behaviour of restarted or isolated brokers while their metadata may be stale.
 
 use bytes::Bytes;
+use timberline_broker::config::Span;
+use timberline_kafka::Code;
 use timberline_proto::v1::*;
 use timberline_test_cluster::*;
 
@@ -100,4 +102,60 @@ async fn without_a_controller_negative_lookups_and_listings_fail() {
     };
     let seen = cluster.at(3).metadata().get_metadata(named).await.unwrap();
     assert_eq!(seen.into_inner().unknown.len(), 1);
+}
+
+/// Its long timeout stands for a paused process, which learns late that it no longer leads.
+#[apply(scenario!)]
+async fn a_deposed_leader_gives_no_final_answer_about_the_end_of_its_log() {
+    let mut cluster = Cluster::of(3);
+    cluster.at_mut(1).config.cluster.election_timeout = Span(30_000);
+    cluster.start_all().await;
+    cluster.topic("t", 1, 3).await;
+    transfer(&cluster, "t", 1).await;
+    let old = cluster.at(1);
+    assert_eq!(
+        put(old.channel(), once("t", 0, "first", None))
+            .await
+            .unwrap(),
+        0
+    );
+    for other in [2, 3] {
+        turmoil::hold(old.host(), cluster.at(other).host());
+    }
+    let end = until("another leader has written a record", async || {
+        let leader = cluster
+            .at(2)
+            .partition_view("t", 0)
+            .await?
+            .leader_id
+            .filter(|id| *id != 1)?;
+        put(cluster.at(leader).channel(), once("t", 0, "second", None))
+            .await
+            .ok()
+    })
+    .await
+        + 1;
+
+    let mut client = kafka::Client::connect(old.broker().kafka_addr().unwrap()).await;
+    for version in [4, 12] {
+        let response = client
+            .call(&kafka::from_offsets("t", &[(0, end)]), version)
+            .await;
+        assert_ne!(kafka::read(&response)[0].1, Code::OffsetOutOfRange.number());
+    }
+    let request = FetchOnceRequest {
+        topic: Some(by_name("t")),
+        offset: end,
+        ..Default::default()
+    };
+    if let Err(status) = old.consumer().fetch_once(request).await {
+        assert_ne!(reason(&status), "OFFSET_OUT_OF_RANGE");
+    }
+    assert_eq!(
+        old.partition_view("t", 0)
+            .await
+            .map_or(Some(1), |view| view.leader_id),
+        Some(1),
+        "the broker has not noticed yet"
+    );
 }

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures::future::join_all;
 use timberline_client::ProducerRecord;
 use timberline_test_cluster::simulation::elapsed;
 
@@ -40,13 +41,13 @@ async fn deliver(context: &Context, topic: &'static str, topic_delay: Option<Dur
         RefCell::new(BTreeSet::new()),
         RefCell::new(BTreeSet::new()),
     );
-    let send = async || {
+    let send = async |delay_ms: u64, bytes: usize| {
         let (number, delay) = (
             due.borrow().len(),
-            topic_delay.unwrap_or(Duration::from_millis(rand::random_range(0..4000))),
+            topic_delay.unwrap_or(Duration::from_millis(delay_ms)),
         );
         due.borrow_mut().push(elapsed() + delay);
-        let record = ProducerRecord::value(topic, value(number, 8));
+        let record = ProducerRecord::value(topic, value(number, bytes));
         let delivery = match topic_delay {
             Some(_) => producer.send(record).await?,
             None => producer.send_after(record, delay).await?,
@@ -57,10 +58,18 @@ async fn deliver(context: &Context, topic: &'static str, topic_delay: Option<Dur
     };
     let write = async {
         while context.continues_after(0..=800).await {
-            let _ = send().await;
+            let delay_ms = rand::random_range(0..4000);
+            if rand::random_ratio(1, 100) {
+                // More than fits in one delivery.
+                join_all((0..4).map(|_| send(delay_ms, 200_000))).await;
+            }
+            let _ = send(delay_ms, 8).await;
             context.confirmed(40);
         }
-        retry("a delayed record is acknowledged", &send).await;
+        retry("a delayed record is acknowledged", async || {
+            send(100, 8).await
+        })
+        .await;
         retry("every delayed record arrives", async || {
             let missing = &*acknowledged.borrow() - &*delivered.borrow();
             ensure(missing.is_empty(), (topic, &missing))

@@ -45,7 +45,7 @@ pub(super) async fn run(context: &Context) {
     }
 }
 
-/// Reads new records as they arrive, and sometimes starts again.
+/// Reads new records as they arrive, and sometimes seeks back or starts again.
 async fn follow(context: &Context, history: &History) {
     while context.has_faults.get() {
         let client = connect(
@@ -61,6 +61,13 @@ async fn follow(context: &Context, history: &History) {
             {
                 history.observe_from(position, &[record]);
                 position += 1;
+                if context.has_faults.get() && rand::random_ratio(1, 10) {
+                    position = rand::random_range((position - 8).max(0)..=position);
+                    consumer
+                        .seek(TOPIC, history.partition, Position::Offset(position))
+                        .await
+                        .unwrap();
+                }
             }
             ensure(
                 position == goal || history.is_read_to(position),

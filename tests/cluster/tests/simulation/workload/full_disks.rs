@@ -16,6 +16,7 @@ use super::retention::trim;
 
 /// Shorter than the timeout of the applications, which wait for the same space.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(90);
+const PARTIAL_TRIM_TIMEOUT: Duration = Duration::from_secs(15);
 const FILLER_BYTES: usize = 250_000;
 
 /// Sets each disk's capacity. It is set twice, because a crash may be copying a disk.
@@ -63,7 +64,8 @@ pub(super) async fn fill_disks(context: &Context) {
     .await;
     while history.write(&producer, FILLER_BYTES).await {}
     if history.end() > 1 && rand::random() {
-        trim_partly(context, &history).await;
+        // A new leader serves no reads until a majority has room for its entries, which may take a larger trim.
+        let _ = timeout(PARTIAL_TRIM_TIMEOUT, trim_partly(context, &history)).await;
     }
     let trimmed = retry("a trim is committed", async || {
         trim(context, "filler", None).await

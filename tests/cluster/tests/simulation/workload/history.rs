@@ -12,7 +12,7 @@ use timberline_client::{
 use timberline_test_cluster::simulation::{durable_offset, elapsed};
 use uuid::Uuid;
 
-use super::context::{Context, assert_explained, ensure, receive, retry};
+use super::context::{Context, assert_explained, ensure, pick, receive, retry};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Write {
@@ -179,7 +179,11 @@ impl std::fmt::Display for History {
 }
 
 pub(super) fn read_committed() -> ConsumerOptions {
+    // Small buffers make flow control wait, and end responses between related records.
+    let prefetch_bytes: usize = pick(&[4 << 10, 64 << 10, 16 << 20]);
     ConsumerOptions::default()
+        .prefetch_bytes(prefetch_bytes)
+        .max_response_bytes(prefetch_bytes.min(1 << 20))
         .isolation(Isolation::ReadCommitted)
         .offset_reset(OffsetReset::Earliest)
 }

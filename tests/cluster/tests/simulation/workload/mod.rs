@@ -46,6 +46,7 @@ fn cluster(brokers: i32, has_backup: bool) -> Cluster {
         config.storage.direct_sync_bytes = ByteSize(pick(&[4 << 10, 32 << 10, 256 << 10]));
         config.broker.shards = rand::random_range(1..=2);
         config.cluster.election_timeout = BrokerConfig::default().cluster.election_timeout;
+        config.log.metadata_image_commands = pick(&[16, 20_000]);
         config.log.housekeeping_interval = Span(500);
         config.tier.url = files.join("store").display().to_string();
         config.tier.timeout = Span(2_000);
@@ -69,6 +70,9 @@ pub(crate) async fn run() {
         }
     }
     simulation::sample_recoveries();
+    if rand::random() {
+        simulation::force_rare_paths();
+    }
     cluster.start_all().await;
     let context = Context::new(&cluster, features, replicas).await;
     events::create(context).await;

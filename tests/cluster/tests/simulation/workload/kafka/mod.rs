@@ -15,7 +15,7 @@ use timberline_kafka::messages::{offset_fetch, produce};
 use timberline_record::{BatchBuilder, BatchOptions, ProducerStamp};
 
 use self::router::{Router, Target};
-use super::context::{Attempt, retry};
+use super::context::{Attempt, pick, retry};
 
 pub(super) const PORT: u16 = 9092;
 const PARTITIONS: [i32; 2] = [0, 1];
@@ -91,7 +91,7 @@ fn produce_request(
     produce::Request {
         transactional_id: None,
         acks: -1,
-        timeout_ms: rand::random_range(20..2000),
+        timeout_ms: pick(&[250, 2000]),
         topic_data: vec![produce::TopicProduceData {
             name: topic.to_owned(),
             partition_data: batches.into_iter().map(data).collect(),

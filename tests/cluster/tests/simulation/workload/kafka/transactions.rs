@@ -110,7 +110,10 @@ pub(in crate::workload) async fn run(context: &Context) {
     context.create(TOPIC, 2, &[]).await;
     let ledger = Ledger::default();
     let write = async {
-        join_all(["ledger-1", "ledger-2"].map(|id| Producer::new(context, id).run(&ledger))).await;
+        join_all(
+            ["ledger-1", "ledger-2", "ledger-3"].map(|id| Producer::new(context, id).run(&ledger)),
+        )
+        .await;
         ledger.is_complete.set(true);
     };
     tokio::join!(write, consume(context, &ledger));
@@ -201,7 +204,7 @@ impl<'a> Producer<'a> {
         let mut offsets = vec![-1];
         self.init().await;
         loop {
-            let is_last = !context.continues_after(0..=400).await;
+            let is_last = !context.continues_after(0..=800).await;
             let number = ledger.transactions.borrow().len();
             ledger.transactions.borrow_mut().push(Transaction {
                 outcome: Outcome::Uncommitted,
@@ -284,6 +287,7 @@ impl<'a> Producer<'a> {
         if commits {
             ledger.set_outcome(number, Outcome::Unknown);
         }
+        let late = self.next_batch(pick(&PARTITIONS), number);
         let failures = self.router.failures;
         let ended = self.end(commits).await;
         match ended {
@@ -294,7 +298,53 @@ impl<'a> Producer<'a> {
             }
             _ => {}
         }
+        if ended.is_ok() && !commits && rand::random_ratio(1, 3) {
+            self.send_late(&late).await;
+        }
         ended.map(|()| true)
+    }
+
+    /// Sends a batch that its transaction's abort has overtaken, as in a slow network.
+    async fn send_late(&mut self, (request, version): &(produce::Request, i16)) {
+        let target = Target::Leader(TOPIC, request.topic_data[0].partition_data[0].index);
+        let read = |response: produce::Response| {
+            let written = &response.responses[0].partition_responses[0];
+            if ABORTED.map(Code::number).contains(&written.error_code) {
+                RarePath::WriteAfterEnd.reach();
+                return Ok(());
+            }
+            // If the abort's marker is not written yet, the batch may still precede it. The error starts a new epoch.
+            check(
+                written.error_code,
+                &[LEADER_ERRORS, &[Code::ConcurrentTransactions]].concat(),
+            )?;
+            Err("the batch is written".into())
+        };
+        let _ = self.router.call(target, request, *version, read).await;
+    }
+
+    /// A request with the next record for a partition, and its version.
+    fn next_batch(&self, partition: i32, number: usize) -> (produce::Request, i16) {
+        let stamp = ProducerStamp {
+            id: self.producer_id,
+            epoch: self.epoch,
+            base_sequence: self.sequences[partition as usize],
+        };
+        let request = produce::Request {
+            transactional_id: Some(self.id.to_owned()),
+            ..produce_request(
+                TOPIC,
+                [(partition, batch([number.to_string()], stamp, true))],
+            )
+        };
+        (
+            request,
+            if self.has_version_2 {
+                12
+            } else {
+                pick(&[7, 11])
+            },
+        )
     }
 
     /// Repeats a request until its result is final.
@@ -357,23 +407,7 @@ impl<'a> Producer<'a> {
             })
             .await?;
         }
-        let stamp = ProducerStamp {
-            id: self.producer_id,
-            epoch: self.epoch,
-            base_sequence: self.sequences[partition as usize],
-        };
-        let request = produce::Request {
-            transactional_id: Some(self.id.to_owned()),
-            ..produce_request(
-                TOPIC,
-                [(partition, batch([number.to_string()], stamp, true))],
-            )
-        };
-        let version = if self.has_version_2 {
-            12
-        } else {
-            pick(&[7, 11])
-        };
+        let (request, version) = self.next_batch(partition, number);
         let response = self
             .call(
                 Target::Leader(TOPIC, partition),
