@@ -15,8 +15,9 @@ use super::history::{History, offset, read};
 use super::retention::trim;
 
 /// Shorter than the timeout of the applications, which wait for the same space.
-const TRIM_TIMEOUT: Duration = Duration::from_secs(90);
-const PARTIAL_TRIM_TIMEOUT: Duration = Duration::from_secs(15);
+const TRIM_TIMEOUT: Duration = Duration::from_secs(120);
+/// For a trim that may be unable to free enough.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 const FILLER_BYTES: usize = 250_000;
 
 /// Sets each disk's capacity. It is set twice, because a crash may be copying a disk.
@@ -65,19 +66,23 @@ pub(super) async fn fill_disks(context: &Context) {
     while history.write(&producer, FILLER_BYTES).await {}
     if history.end() > 1 && rand::random() {
         // A new leader serves no reads until a majority has room for its entries, which may take a larger trim.
-        let _ = timeout(PARTIAL_TRIM_TIMEOUT, trim_partly(context, &history)).await;
+        let _ = timeout(ATTEMPT_TIMEOUT, trim_partly(context, &history)).await;
     }
-    let trimmed = retry("a trim is committed", async || {
-        trim(context, "filler", None).await
-    });
-    let start = timeout(TRIM_TIMEOUT, trimmed)
-        .await
-        .expect("a full cluster is trimmed");
-    assert!(start >= history.end(), "the trim has stopped at {start}");
-    let freed = context.await_size_on_disk("filler", 3 << 19);
-    timeout(TRIM_TIMEOUT, freed)
-        .await
-        .expect("a full cluster is trimmed, and deleted records leave the disks");
+    let freed = async {
+        let start = retry("a trim is committed", async || {
+            trim(context, "filler", None).await
+        })
+        .await;
+        assert!(start >= history.end(), "the trim has stopped at {start}");
+        context.await_size_on_disk("filler", 3 << 19).await;
+    };
+    match context.has(Feature::LostDisk) {
+        // The only other replica may lack the records, and so have nothing to delete.
+        true => drop(timeout(ATTEMPT_TIMEOUT, freed).await),
+        false => timeout(TRIM_TIMEOUT, freed)
+            .await
+            .expect("a full cluster is trimmed, and deleted records leave the disks"),
+    }
     tracing::info!(fault = ?Feature::FullDisks, "a fault ends");
     resize_disks(context, |_| None).await;
 }

@@ -369,7 +369,7 @@ impl<'a> Producer<'a> {
         .await
     }
 
-    /// Starts a new epoch, which ends the open transaction.
+    /// Starts a new epoch, which ends the open transaction. Sometimes the fenced instance then tries to resume.
     async fn init(&mut self) {
         let request = init_producer_id::Request {
             transactional_id: Some(self.id.to_owned()),
@@ -387,8 +387,25 @@ impl<'a> Producer<'a> {
         };
         self.has_stray_init |=
             self.router.failures > failures && self.router.context.has_failovers();
+        let predecessor = init_producer_id::Request {
+            producer_id: self.producer_id,
+            producer_epoch: self.epoch,
+            ..request
+        };
         (self.producer_id, self.epoch) = (response.producer_id, response.producer_epoch);
         self.sequences = [0; 2];
+        if predecessor.producer_id >= 0 && rand::random() {
+            let resumed = self
+                .call(Target::Transaction(self.id), &predecessor, 4, |response| {
+                    response.error_code
+                })
+                .await;
+            assert!(
+                resumed.is_err(),
+                "a fenced producer of {} has resumed",
+                self.id
+            );
+        }
     }
 
     async fn write(&mut self, partition: i32, number: usize) -> Result<i64, Aborted> {
