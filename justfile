@@ -21,7 +21,7 @@ test-one CRATE *ARGS:
 
 lint:
     cargo clippy --workspace --all-targets --locked -- -D warnings
-    cargo clippy --workspace --test sim --test crash --locked -- -D warnings
+    cargo clippy --workspace --test replicas --test crash --locked -- -D warnings
 
 fmt:
     cargo fmt --all
@@ -86,17 +86,21 @@ bench NAME *ARGS:
 crash SEEDS="2000":
     CRASH_SEEDS={{SEEDS}} cargo test --release --locked -p timberline-tests --test crash -- --nocapture
 
-# Runs the deterministic cluster simulation with SEEDS seeds.
-sim SEEDS="2000":
-    SIM_SEEDS={{SEEDS}} cargo test --release --locked -p timberline-tests --test sim -- --nocapture seeds
+# Simulates whole brokers under the random workload, with SEEDS seeds.
+sim SEEDS="200":
+    SIM_SEEDS={{SEEDS}} cargo test --profile simulation --locked -p timberline-test-cluster --test simulation -- workload/
 
-# Simulates one seed and prints its trace.
-sim-seed SEED:
-    SIM_SEED={{SEED}} cargo test --release --locked -p timberline-tests --test sim -- --nocapture seeds
+# Simulates replicas without their brokers, with SEEDS seeds.
+replicas SEEDS="2000":
+    SIM_SEEDS={{SEEDS}} cargo test --release --locked -p timberline-tests --test replicas -- --nocapture seeds
 
-# Checks that the simulator detects injected bugs. Rarely triggered bugs run only when named, or with `rare`.
-sim-bugs BUG="":
-    SIM_BUG={{BUG}} cargo test --release --locked -p timberline-tests --test sim -- --nocapture injected::
+# Simulates replicas with one seed and prints its trace.
+replicas-seed SEED:
+    SIM_SEED={{SEED}} cargo test --release --locked -p timberline-tests --test replicas -- --nocapture seeds
+
+# Checks that the replica simulator detects injected bugs. Rarely triggered bugs run only when named, or with `rare`.
+replicas-bugs BUG="":
+    SIM_BUG={{BUG}} cargo test --release --locked -p timberline-tests --test replicas -- --nocapture injected::
 
 # Regenerates the on-disk format fixtures. Update docs/storage-format.md in the same change.
 fixtures:

@@ -2,8 +2,8 @@
 //! corrected. Uses the real clock comparison and time-based retention.
 //!
 //! ```text
-//! SIM_SEEDS=10000 cargo test --release -p timberline-tests --test sim -- --nocapture clocks::seeds
-//! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture clocks::seeds   # traced
+//! SIM_SEEDS=10000 cargo test --release -p timberline-tests --test replicas -- --nocapture clocks::seeds
+//! SIM_SEED=17 cargo test -p timberline-tests --test replicas -- --nocapture clocks::seeds   # traced
 //! ```
 //!
 //! A history lasts days, or weeks with default retention: a week for records and offsets, a day for

@@ -2,9 +2,9 @@
 //! power, fail, fill and stall. The network drops, duplicates, delays, reorders and partitions.
 //!
 //! ```text
-//! cargo test -p timberline-tests --test sim                                    a few hundred seeds
-//! SIM_SEEDS=10000 cargo test --release -p timberline-tests --test sim -- --nocapture seeds
-//! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture seeds   one seed, traced
+//! cargo test -p timberline-tests --test replicas                                    a few hundred seeds
+//! SIM_SEEDS=10000 cargo test --release -p timberline-tests --test replicas -- --nocapture seeds
+//! SIM_SEED=17 cargo test -p timberline-tests --test replicas -- --nocapture seeds   one seed, traced
 //! SIM_BUG=AcceptAll cargo test --release … -- --nocapture injected              one injected bug
 //! ```
 //!

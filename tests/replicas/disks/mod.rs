@@ -2,8 +2,8 @@
 //! crash or stall and replicas move. Uses the real replica, consensus, storage and metadata code.
 //!
 //! ```text
-//! SIM_SEEDS=10000 cargo test --release -p timberline-tests --test sim -- --nocapture disks::seeds
-//! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture disks::seeds   # traced
+//! SIM_SEEDS=10000 cargo test --release -p timberline-tests --test replicas -- --nocapture disks::seeds
+//! SIM_SEED=17 cargo test -p timberline-tests --test replicas -- --nocapture disks::seeds   # traced
 //! ```
 //!
 //! Each round loses one disk and ends when all replicas are in sync. Metadata consensus is modeled

@@ -2,8 +2,8 @@
 //! restart with stale metadata and suffer corruption. Uses the real metadata backend and storage.
 //!
 //! ```text
-//! SIM_SEEDS=10000 cargo test --release -p timberline-tests --test sim -- --nocapture metadata::seeds
-//! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture metadata::seeds   # traced
+//! SIM_SEEDS=10000 cargo test --release -p timberline-tests --test replicas -- --nocapture metadata::seeds
+//! SIM_SEED=17 cargo test -p timberline-tests --test replicas -- --nocapture metadata::seeds   # traced
 //! ```
 //!
 //! Consensus is modeled, since other scenarios test it. `agreed` plans changes, `broker` is one

@@ -2,8 +2,8 @@
 //! A connection is an ordered byte queue (`network::BulkLink`).
 //!
 //! ```text
-//! SIM_SEEDS=1000 cargo test --release -p timberline-tests --test sim -- --nocapture links::seeds
-//! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture links::seeds   # figures
+//! SIM_SEEDS=1000 cargo test --release -p timberline-tests --test replicas -- --nocapture links::seeds
+//! SIM_SEED=17 cargo test -p timberline-tests --test replicas -- --nocapture links::seeds   # figures
 //! ```
 //!
 //! Producers saturate several partitions while a small writer uses its own. One follower sometimes
