@@ -225,7 +225,11 @@ impl Context {
         retry("deleted records leave the disks", async || {
             self.disks.borrow().iter().try_for_each(|(broker, disk)| {
                 let mut files = disk.files();
-                files.retain(|(path, _)| path.to_string_lossy().contains(&id));
+                // Segments that were set aside after the loss of a journal are left to the operator.
+                files.retain(|(path, _)| {
+                    path.to_string_lossy().contains(&id)
+                        && path.extension() != Some("lost".as_ref())
+                });
                 ensure(
                     files.iter().map(|(_, len)| len).sum::<u64>() <= bytes_max,
                     (topic, broker, &files),
