@@ -35,10 +35,10 @@ pub(crate) fn report() -> bool {
         return true;
     }
     let mut is_complete = true;
-    println!("{:24} {:>9} {:>7}", "rare path", "times", "seeds");
+    eprintln!("{:24} {:>9} {:>7}", "rare path", "times", "seeds");
     for path in RarePath::ALL.iter().map(|path| format!("{path:?}")) {
         let counts = Vec::from_iter(seeds.iter().filter_map(|seed| seed.get(&path).copied()));
-        println!(
+        eprintln!(
             "{path:24} {:9} {:7}",
             counts.iter().sum::<u64>(),
             counts.len()
