@@ -12,7 +12,6 @@ pub mod detail;
 pub mod error;
 pub mod health;
 pub mod internal_topics;
-pub mod lag;
 pub mod levels;
 pub mod pieces;
 pub mod procedures;

@@ -41,6 +41,7 @@ mod error;
 mod header;
 mod indexed;
 mod injected;
+mod lag;
 mod limits;
 mod partition;
 mod record;
@@ -62,6 +63,7 @@ pub use header::{
 pub use indexed::IndexedBatch;
 #[doc(hidden)]
 pub use injected::INJECTED_EVERYWHERE;
+pub use lag::TotalLag;
 pub use limits::Limits;
 pub use partition::partition_of_key;
 pub use record::{Header, Record, Records};

@@ -2,8 +2,8 @@
 
 use timberline_node::Overview;
 use timberline_proto::error::ApiError;
-use timberline_proto::lag::TotalLag;
 use timberline_proto::v1::{DescribeGroupRequest, DescribeGroupResponse, GroupPartition};
+use timberline_record::TotalLag;
 
 /// Describes a group. Without a committed offset, the lag of a partition that has records is
 /// unknown, because the consumer may have started at its end.

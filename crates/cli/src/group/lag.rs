@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use clap_complete::ArgValueCandidates;
 use timberline_client::{Admin, GroupDescription, GroupPartition};
-use timberline_proto::lag::TotalLag;
+use timberline_record::TotalLag;
 
 use super::partition_value;
 use crate::complete::{groups, topics};

@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use timberline_proto::lag::TotalLag;
+use timberline_record::TotalLag;
 use timberline_runtime::sync::Mutex;
 use timberline_state::groups::core::api::{GroupResponse, Input, Measured};
 use tokio::sync::Notify;
