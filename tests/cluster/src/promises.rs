@@ -15,6 +15,9 @@ use tracing::subscriber::{NoSubscriber, with_default};
 /// One promise in this many is verified by a whole recovery, if [`Promises::samples_recoveries`] is set.
 const RECOVERY_RARITY: u32 = 200;
 
+/// A group's first entries follow from the metadata. They count as committed when the group is created.
+const BOOTSTRAP_ENTRIES_MAX: u64 = 2;
+
 /// The data directory of a running broker.
 struct Directory {
     disk: FaultDisk,
@@ -187,8 +190,11 @@ impl Promises {
                             && is_majority(outgoing, has_entry)
                     })
                 };
+                let [[earlier_voters, _], _] = memberships;
+                let is_bootstrap = index <= BOOTSTRAP_ENTRIES_MAX && earlier_voters.is_empty();
                 assert!(
                     index <= group.commit_index()
+                        || is_bootstrap
                         || has_quorum(false)
                         || has_quorum(
                             directory.keeps(promise.replica, |log| log.holds(index, Some(term)))
