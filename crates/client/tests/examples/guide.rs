@@ -111,9 +111,11 @@ async fn concurrent_handlers_lose_no_record_while_consumers_and_the_broker_are_k
     let mut handled = BTreeSet::new();
     let mut older = broker.example("recipes", &["process"]);
     for round in 0..4 {
-        let newer = broker.example("recipes", &["process"]);
+        let mut newer = broker.example("recipes", &["process"]);
         older.wait_for_lines(100);
         if round == 2 {
+            // A program that cannot make its first connection exits.
+            newer.wait_for_lines(1);
             broker.kill_and_restart();
         }
         handled.extend(numbers(&older.kill_for_output()));
