@@ -19,6 +19,7 @@ use timberline_tls::{ClientTls, Outgoing, dial_prepared};
 use tokio::net::TcpSocket;
 use tokio::task::AbortHandle;
 use tonic::body::Body;
+use tonic::{Code, Status};
 
 use super::limits::{
     BULK_ACK_TIMEOUT, BULK_KEEPALIVE, BULK_KEEPALIVE_TIMEOUT, BULK_SEND_BYTES, BULK_UNSENT_BYTES,
@@ -103,6 +104,26 @@ pub(super) fn unreachable(address: &str, cause: impl std::fmt::Display) -> ApiEr
         format!("cannot reach the broker at {address}: {cause}"),
     )
     .with("address", address)
+}
+
+/// The error for a failed call. A status without a reason comes from the network or from HTTP/2, so the
+/// call can be retried. `may_be_refused` means that the peer may have refused this broker's certificate.
+pub(super) fn call_error(address: &str, status: &Status, may_be_refused: bool) -> ApiError {
+    let error = ApiError::from_status(status);
+    match error.code {
+        _ if error.reason.is_some() => error,
+        // The message exceeds a size limit.
+        Code::OutOfRange => error,
+        Code::Unknown | Code::Unavailable | Code::Cancelled if may_be_refused => unreachable(
+            address,
+            "it closed the connection after the TLS handshake; its tls.peer_names or tls.ca_file may exclude this broker's certificate, as its log would say",
+        ),
+        Code::Unimplemented => unreachable(
+            address,
+            "the listener does not speak the peer protocol; is it the address of listen.peer?",
+        ),
+        _ => unreachable(address, error.message),
+    }
 }
 
 impl Connection {
@@ -230,5 +251,31 @@ impl tower_service::Service<http::Request<Body>> for Connection {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         Box::pin(self.requests.send_request(request))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_that_http2_has_ended_can_be_retried() {
+        let reason = |status: Status| call_error("peer:7072", &status, false).reason;
+        // These are the codes for ENHANCE_YOUR_CALM, PROTOCOL_ERROR, CANCEL and REFUSED_STREAM.
+        for code in [
+            Code::ResourceExhausted,
+            Code::Internal,
+            Code::Cancelled,
+            Code::Unavailable,
+        ] {
+            assert_eq!(
+                reason(Status::new(code, "h2 protocol error")),
+                Some(Reason::PeerUnreachable),
+                "{code}"
+            );
+        }
+        let rejection = ApiError::new(Reason::Internal, "the task has ended");
+        assert_eq!(reason(rejection.to_status()), Some(Reason::Internal));
+        assert_eq!(reason(Status::out_of_range("too large")), None);
     }
 }

@@ -65,7 +65,7 @@ use uuid::Uuid;
 use crate::base::listen::Listener;
 use crate::base::tasks::Task;
 
-use connection::{Connection, ConnectionKind, unreachable};
+use connection::{Connection, ConnectionKind, call_error};
 use lane::Lane;
 pub(crate) use limits::CALL_BYTES_MAX;
 use limits::{
@@ -763,32 +763,10 @@ async fn call<R>(
             // A response can carry a whole stored batch, or the manifest of a long log.
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(CALL_BYTES_MAX);
-        match send_request(client).await {
-            Ok(response) => Ok(response.into_inner()),
-            Err(status) => {
-                let error = ApiError::from_status(&status);
-                // An error without a reason comes from the network, not from the broker.
-                Err(match error.code {
-                    _ if error.reason.is_some() => error,
-                    tonic::Code::Unknown | tonic::Code::Unavailable | tonic::Code::Cancelled
-                        if may_be_refused =>
-                    {
-                        unreachable(
-                            address,
-                            "it closed the connection after the TLS handshake; its tls.peer_names or tls.ca_file may exclude this broker's certificate, as its log would say",
-                        )
-                    }
-                    tonic::Code::Unknown | tonic::Code::Unavailable => {
-                        unreachable(address, error.message)
-                    }
-                    tonic::Code::Unimplemented => unreachable(
-                        address,
-                        "the listener does not speak the peer protocol; is it the address of listen.peer?",
-                    ),
-                    _ => error,
-                })
-            }
-        }
+        let response = send_request(client).await;
+        response
+            .map(tonic::Response::into_inner)
+            .map_err(|status| call_error(address, &status, may_be_refused))
     };
     tokio::time::timeout(timeout, work).await.map_err(|_| {
         ApiError::new(
