@@ -12,7 +12,7 @@ use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 use timberline_state::metadata::control::Action;
 use timberline_state::metadata::moves::is_repair;
-use timberline_state::metadata::table::{Partition, Replica, Table, id_bytes};
+use timberline_state::metadata::table::{Broker, Partition, Replica, Table, id_bytes};
 use timberline_storage::ReplicaId;
 use tokio::sync::oneshot;
 use uuid::Uuid;
@@ -145,7 +145,11 @@ pub(super) async fn reassign_led(
         let is_optional = !is_repair(&partition, &live);
         copies +=
             usize::from(is_optional && partition.adding().any(|new| live.contains(&new.broker)));
-        match next_step(&view, hosted.replica.0, &partition) {
+        let may_lead = |broker: i32| {
+            let table = controller.metadata.table();
+            table.brokers().get(&broker).is_some_and(Broker::is_active)
+        };
+        match next_step(&view, hosted.replica.0, &partition, may_lead) {
             Step::Wait => {}
             // Operators may request any number of moves, which must leave snapshots for repairs.
             Step::Change(changes)
@@ -203,8 +207,13 @@ pub(crate) enum Step {
 }
 
 /// The next step that moves the Raft group led by `leader` toward the replica assignment in the
-/// metadata.
-pub(crate) fn next_step(view: &View, leader: NodeId, partition: &Partition) -> Step {
+/// metadata. Leadership is transferred only to a broker that `may_lead`.
+pub(crate) fn next_step(
+    view: &View,
+    leader: NodeId,
+    partition: &Partition,
+    may_lead: impl Fn(i32) -> bool,
+) -> Step {
     let membership = &view.membership;
     if membership.is_joint() {
         return Step::Wait;
@@ -244,7 +253,9 @@ pub(crate) fn next_step(view: &View, leader: NodeId, partition: &Partition) -> S
     };
     if !wanted(leader) {
         // A leader that removed itself would leave the group leaderless until an election.
-        let stays = |member: &&Member| membership.is_voter(member.node) && caught_up(member);
+        let stays = |member: &&Member| {
+            membership.is_voter(member.node) && caught_up(member) && may_lead(member.broker)
+        };
         // Writes wait until the successor has every entry.
         let lag = |member: &&Member| {
             let peer = view.peers.iter().find(|peer| peer.node == member.node);
@@ -286,6 +297,10 @@ mod tests {
 
     use super::*;
     use timberline_state::metadata::table::Reassign;
+
+    fn next_step(view: &View, leader: NodeId, partition: &Partition) -> Step {
+        super::next_step(view, leader, partition, |_| true)
+    }
 
     fn replica(id: u64) -> Replica {
         Replica {
@@ -380,5 +395,12 @@ mod tests {
         assert_eq!(step(&[4]), Step::Wait);
         // No replica can take over now, but the leader is removed anyway.
         assert_eq!(step(&[2, 3]), change);
+    }
+
+    #[test]
+    fn a_drained_broker_does_not_take_over_from_a_removed_leader() {
+        let partition = reassigning_to(&[4, 2, 3]);
+        let step = super::next_step(&group(&[]), 1, &partition, |broker| broker != 2);
+        assert_eq!(step, Step::TransferLeadership(3));
     }
 }

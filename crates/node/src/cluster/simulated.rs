@@ -21,7 +21,7 @@ pub enum Step {
 
 /// The next step for replica `leader`, using the same logic as a real broker.
 pub fn next_step(view: &View, leader: NodeId, partition: &Replicas) -> Step {
-    match reassign::next_step(view, leader, partition) {
+    match reassign::next_step(view, leader, partition, |_| true) {
         reassign::Step::Wait => Step::Wait,
         reassign::Step::TransferLeadership(broker) => Step::TransferLeadership(broker),
         reassign::Step::Change(changes) => Step::Change(changes),
