@@ -53,4 +53,11 @@ timberline_record::injected_bugs! {
         /// A replica campaigns although unapplied entries were trimmed.
         StandUnapplied,
     ];
+    /// Bugs in write caching, which only the simulation of whole brokers uses.
+    CACHING = [
+        /// An entry is acknowledged when only the leader has it in its page cache.
+        CacheAlone,
+        /// The vote of a replica counts although it may have lost cached entries.
+        TrustUncertainTail,
+    ];
 }

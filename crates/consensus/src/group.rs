@@ -11,6 +11,7 @@
 //! Payloads never enter the library. Votes and acknowledgments are sent only after the preceding
 //! hard state and entries are durable (INV-5). A panic stops only this group.
 
+mod caching;
 mod defer;
 mod flow;
 mod heartbeat;
@@ -79,6 +80,8 @@ pub struct Output {
     pub close_after: Option<u64>,
     /// The group must run an iteration before a follower can receive entries.
     pub due: bool,
+    /// This replica was elected although acknowledged records from this offset may be missing.
+    pub missing_from: Option<i64>,
 }
 
 /// A snapshot that a follower needs. Its segments are transferred separately from messages.
@@ -162,6 +165,7 @@ pub struct Group<S: LogStore> {
     withheld: bool,
     /// The group stopped because acknowledged entries are missing from the log.
     lost_end: bool,
+    caching: caching::Caching,
     stopped: Option<String>,
     bug: Option<Bug>,
 }
@@ -275,6 +279,7 @@ impl<S: LogStore> Group<S> {
             transient_failure: false,
             withheld: false,
             lost_end: false,
+            caching: caching::Caching::default(),
             stopped: None,
             bug,
         };
@@ -329,6 +334,9 @@ impl<S: LogStore> Group<S> {
         }
         if let Some(quiet) = self.tick_quiescent(number, silent_for, out) {
             return quiet;
+        }
+        if self.is_heartbeat(number) {
+            self.query_log_end(out);
         }
         if self.is_withheld() {
             // Vote for others once the leader times out, and campaign as soon as allowed.

@@ -162,6 +162,14 @@ pub trait LogStore: Send {
     /// # Errors
     /// Storage errors; nothing is changed.
     fn install(&self, staged: Self::Staged) -> Result<(), Error>;
+    /// See [`RaftLog::cached_index`].
+    fn cached_index(&self) -> Option<u64>;
+    /// See [`RaftLog::uncertain_tail`].
+    fn uncertain_tail(&self) -> Option<u64>;
+    /// See [`RaftLog::confirm_tail`].
+    fn confirm_tail(&self);
+    /// See [`RaftLog::record_possible_loss`].
+    fn record_possible_loss(&self, now_ms: i64) -> i64;
 }
 
 impl Staged for Install {
@@ -177,6 +185,22 @@ impl Staged for Install {
 
 impl LogStore for Arc<RaftLog> {
     type Staged = Install;
+
+    fn cached_index(&self) -> Option<u64> {
+        RaftLog::cached_index(self)
+    }
+
+    fn uncertain_tail(&self) -> Option<u64> {
+        RaftLog::uncertain_tail(self)
+    }
+
+    fn confirm_tail(&self) {
+        RaftLog::confirm_tail(self);
+    }
+
+    fn record_possible_loss(&self, now_ms: i64) -> i64 {
+        RaftLog::record_possible_loss(self, now_ms)
+    }
 
     fn first_index(&self) -> u64 {
         RaftLog::first_index(self)

@@ -56,6 +56,23 @@ pub enum Body {
     /// Offers sealed segments up to this mark. They are transferred, staged and verified
     /// separately.
     Snapshot(SnapshotMark),
+    /// An early response to [`Body::Append`], under write caching.
+    Cached {
+        /// The last matching index that the sender has written, but possibly not synced.
+        index: u64,
+    },
+    /// Asks the leader where its log ends, because the sender's tail is uncertain.
+    LogEndQuery {
+        /// A number that differs after each restart of the sender.
+        restart: u64,
+    },
+    /// The response to [`Body::LogEndQuery`].
+    LogEnd {
+        /// The number in the query.
+        restart: u64,
+        /// The leader's last index.
+        index: u64,
+    },
 }
 
 /// A candidate's log position.
@@ -84,6 +101,8 @@ pub struct VoteReply {
     pub commit: u64,
     /// Term of the entry at `commit`.
     pub commit_term: u64,
+    /// The voter may lack entries that it has acknowledged from the page cache.
+    pub has_uncertain_tail: bool,
 }
 
 /// Entries for a follower.

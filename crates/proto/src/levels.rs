@@ -50,3 +50,6 @@ pub const DELAY_COPIES_LEVEL: u32 = 17;
 
 /// The level from which changes of a replication factor and restores are recorded as operations.
 pub const TOPIC_OPERATIONS_LEVEL: u32 = 18;
+
+/// The level from which topics can use write caching.
+pub const WRITE_CACHING_LEVEL: u32 = 19;

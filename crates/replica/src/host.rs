@@ -140,6 +140,8 @@ pub trait Host {
     fn won(&mut self, _reason: Reason, _changed: bool) {}
     /// Reports a locally won election once it is complete.
     fn elected(&mut self, _partition: &Self::Partition, _election: Election) {}
+    /// Reports an election after which acknowledged records from this offset may be missing.
+    fn may_have_lost(&mut self, _partition: &Self::Partition, _offset: i64) {}
     /// Starts downloading a snapshot.
     fn pull(&mut self, offered: OfferedSnapshot);
     /// Runs a blocking read for a follower, followed by [`crate::Replicas::cold_done`].

@@ -21,6 +21,18 @@ pub struct Acked {
     pub duplicate: bool,
     /// The log start offset.
     pub log_start: i64,
+    /// What the response promises.
+    pub acknowledgement: Acknowledgement,
+}
+
+/// When a write is acknowledged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Acknowledgement {
+    /// Once a majority has synced it, so that it is committed.
+    #[default]
+    Synced,
+    /// Once a majority has written it, if the replicas use write caching.
+    Cached,
 }
 
 /// The reason a request failed or has an unknown outcome.

@@ -36,6 +36,8 @@ pub enum PromiseKind {
     },
     /// A request's entry is committed.
     Response { index: u64 },
+    /// Records that were acknowledged from the page cache may be lost, but only from this offset.
+    PossibleLoss { offset: i64 },
 }
 
 impl Promise {
@@ -105,6 +107,12 @@ rare_paths! {
     PartialTrim,
     /// A broker returns with an empty disk.
     LostDisk,
+    /// A client has an acknowledgement of a record that no majority has synced.
+    CachedAcknowledgement,
+    /// A replica that caches writes returns after a power loss.
+    UncertainTail,
+    /// A leader is elected although acknowledged records may be lost.
+    PossibleLoss,
 }
 
 impl RarePath {

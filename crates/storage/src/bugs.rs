@@ -113,5 +113,7 @@ timberline_record::injected_bugs! {
         /// A pooled file is reused by a log that has not yet reached the indexes of the file's old
         /// frames.
         ReuseAhead,
+        /// Recovery discards the frames that were acknowledged from the page cache.
+        DiscardCached,
     ];
 }

@@ -140,6 +140,9 @@ pub trait Disk: Send + Sync + Debug + 'static {
 
     /// Size in bytes of the file system that holds `path`.
     fn total_bytes(&self, path: &Path) -> io::Result<u64>;
+
+    /// An ID that changes whenever the host loses its page cache, or `None` if it is unknown.
+    fn boot_id(&self) -> Option<Vec<u8>>;
 }
 
 /// An open file. Positions and lengths are in bytes; calls from several threads may overlap.

@@ -1,5 +1,6 @@
 //! Stored formats and the values that they encode. See `docs/storage-format.md`.
 
+pub(crate) mod cache_list;
 pub(crate) mod codec;
 pub(crate) mod decision;
 pub(crate) mod effects;

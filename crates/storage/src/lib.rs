@@ -80,6 +80,7 @@ pub use crate::format::producers::{
 };
 pub use crate::format::tier::{EvictedSummary, ObjectId, TierPointer, TierState, TierUpdate};
 pub use crate::raft::boundary::{Boundary, SNAPSHOTS_MAX};
+pub use crate::raft::caching::PossibleLoss;
 pub use crate::raft::space::Obsolete;
 pub use crate::raft::unsynced::WriteBack;
 pub use crate::raft::{Appended, Durability, PendingSeal, ROLL_MS_MIN, RaftLog};

@@ -41,6 +41,8 @@ pub struct StoreOptions {
     /// and wakeups. A single record is not delayed. Group commits that take over half as long
     /// overlap instead.
     pub group_commit_interval: Duration,
+    /// While unsynced entries hold more memory than this, none is acknowledged from the page cache.
+    pub cached_bytes_max: u64,
     /// The number of threads that sync segments.
     pub sync_threads: usize,
     /// The number of compaction threads.
@@ -98,6 +100,7 @@ impl Default for StoreOptions {
             pinned_bytes_max: u64::MAX,
             snapshot_bytes_min: 64 << 20,
             group_commit_interval: Duration::from_millis(1),
+            cached_bytes_max: 32 << 20,
             sync_threads: 8,
             compaction_threads: 1,
             compaction_memory_bytes: 128 << 20,
@@ -175,6 +178,8 @@ pub struct LogConfig {
     /// Whether deleted segments, still containing their records, may be pooled for reuse within the
     /// topic.
     pub reuses_files: bool,
+    /// Whether entries may be acknowledged from the page cache; see [`crate::RaftLog::cached_index`].
+    pub caches_writes: bool,
 }
 
 impl Default for LogConfig {
@@ -191,6 +196,7 @@ impl Default for LogConfig {
             makes_space: false,
             is_state_log: false,
             reuses_files: true,
+            caches_writes: false,
         }
     }
 }

@@ -19,6 +19,7 @@ pub(crate) mod append;
 mod append_frame;
 mod backup;
 pub(crate) mod boundary;
+pub(crate) mod caching;
 pub(crate) mod capture;
 mod commit;
 pub(crate) mod compacted;
@@ -95,6 +96,7 @@ pub struct RaftLog {
     pub(crate) staging: AtomicBool,
     pub(crate) space: space::LogSpace,
     trimmed_damage: trimmed_damage::TrimmedDamage,
+    pub(crate) cache: Mutex<caching::CacheState>,
 }
 
 /// State shared by the writer, the flusher and checkpoints. The lock is held for at most one
@@ -279,6 +281,7 @@ impl RaftLog {
             tier: Mutex::default(),
             staging: AtomicBool::new(false),
             trimmed_damage: Default::default(),
+            cache: Mutex::default(),
             space: space::LogSpace::default(),
             state: SummarizedState::new(
                 durable_index,
@@ -351,7 +354,11 @@ impl RaftLog {
 
     /// Changes the settings. A new segment size applies from the next segment.
     pub fn set_config(&self, config: LogConfig) {
-        *self.config.write() = Arc::new(config);
+        let caches_writes = config.caches_writes;
+        let before = std::mem::replace(&mut *self.config.write(), Arc::new(config));
+        if before.caches_writes != caches_writes {
+            self.scheduler.want_cache_list();
+        }
     }
 
     /// Index of the last entry; 0 when there is none.

@@ -1,5 +1,6 @@
 //! A data directory: its logs, its journal, its checkpoints.
 
+mod caching;
 pub(crate) mod checkpoint;
 pub(crate) mod compactors;
 #[cfg(feature = "fault-disk")]
@@ -65,6 +66,7 @@ pub(crate) struct Inner {
     pub(crate) checkpoints: Mutex<Checkpoints>,
     /// Obsolete segments that could not be deleted.
     pub(crate) undeleted: Mutex<Vec<std::path::PathBuf>>,
+    cache_list: Mutex<caching::StoredList>,
     pub(crate) directory: Uuid,
     pub(crate) boot: u64,
     pub(crate) recovered_group_commit: u64,
@@ -275,6 +277,9 @@ impl Store {
             logs.insert(spec.replica, log.clone());
         }
         log.with_state(|state, _| log.enqueue(state));
+        if log.config().caches_writes {
+            self.scheduler().want_cache_list();
+        }
         Ok(log)
     }
 

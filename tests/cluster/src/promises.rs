@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use timberline_runtime::{Promise, PromiseKind};
 use timberline_storage::disk::FaultDisk;
@@ -83,6 +84,8 @@ struct Group {
     appended: BTreeMap<(u64, u64), u64>,
     /// The term and the high watermark at each index that was a replica's commit index.
     commits: BTreeMap<u64, (u64, i64)>,
+    /// When a leader has reported a possible loss, and from which offset.
+    losses: Vec<(Duration, i64)>,
 }
 
 impl Group {
@@ -140,6 +143,11 @@ impl Promises {
         last.map(|(_, (_, high_watermark))| *high_watermark)
             .max()
             .unwrap_or(0)
+    }
+
+    pub(crate) fn losses(&self, tag: u64) -> Vec<(Duration, i64)> {
+        let groups = self.groups.iter().filter(|((_, other), _)| *other == tag);
+        groups.flat_map(|(_, group)| group.losses.clone()).collect()
     }
 
     pub(crate) fn verify(&mut self, host: IpAddr, promise: &Promise) {
@@ -207,6 +215,17 @@ impl Promises {
                     "INV-4: replicas have committed different entries: {promise:?}"
                 );
                 group.commits.insert(index, (term, high_watermark));
+            }
+            PromiseKind::PossibleLoss { offset } => {
+                let committed = group
+                    .commits
+                    .last_key_value()
+                    .map_or(0, |(_, (_, end))| *end);
+                assert!(
+                    offset >= committed,
+                    "INV-1: committed records are lost: {promise:?}"
+                );
+                group.losses.push((crate::simulation::elapsed(), offset));
             }
             PromiseKind::Response { index } => assert!(
                 index <= group.commit_index(),

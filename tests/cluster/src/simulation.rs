@@ -269,6 +269,12 @@ pub fn durable_offset(topic: uuid::Uuid, partition: i32) -> i64 {
     world().promises.borrow().high_watermark(tag)
 }
 
+/// When leaders of a partition have reported that cached records may be lost, and from which offset.
+pub fn possible_losses(topic: uuid::Uuid, partition: i32) -> Vec<(Duration, i64)> {
+    let tag = timberline_storage::chain_seed(topic, partition as u32);
+    world().promises.borrow().losses(tag)
+}
+
 /// Changes the condition of a host that has been booted. It lasts through crashes.
 pub fn change(host: IpAddr, change: impl FnOnce(&mut Condition)) {
     change(&mut world().hosts.borrow_mut().get_mut(&host).unwrap().condition);

@@ -52,6 +52,10 @@ struct StallFile {
 }
 
 impl<D: Disk> Disk for StallDisk<D> {
+    fn boot_id(&self) -> Option<Vec<u8>> {
+        self.inner.boot_id()
+    }
+
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         self.gate.pass();
         Ok(Arc::new(StallFile {

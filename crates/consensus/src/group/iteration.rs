@@ -36,6 +36,7 @@ impl<S: LogStore> Group<S> {
                 group.flows.clear();
             }
             group.notify_commit(out);
+            group.confirm_tails(now_ms, out);
             let wanted = group.raw.raft.raft_log.store.boundary_wanted.take();
             if wanted.is_some() {
                 group.bound_if_stuck();
@@ -172,6 +173,9 @@ impl<S: LogStore> Group<S> {
                 RequiredDurability::Term => self.term_waits.push((self.hard_version, message)),
                 RequiredDurability::All => waiting.push(message),
             }
+        }
+        if term_is_durable {
+            self.report_cached(&waiting, out);
         }
         self.stages.push_back(Stage {
             number,

@@ -169,7 +169,7 @@ impl<S: LogStore> Group<S> {
         number + renew - (number + phase) % renew
     }
 
-    fn is_heartbeat(&self, number: u64) -> bool {
+    pub(super) fn is_heartbeat(&self, number: u64) -> bool {
         number.is_multiple_of(self.options.timing.heartbeat_ticks as u64)
     }
 
@@ -273,7 +273,9 @@ impl<S: LogStore> Group<S> {
     /// active.
     pub(super) fn follower_quiescence_deadline(&self, number: u64, silent_for: u64) -> Option<u64> {
         let timing = &self.options.timing;
-        let may = silent_for < timing.silent_ticks as u64 && self.has_no_pending_work();
+        let may = silent_for < timing.silent_ticks as u64
+            && self.has_no_pending_work()
+            && self.log().uncertain_tail().is_none();
         may.then(|| number + timing.quiescence_expiry_ticks as u64)
     }
 

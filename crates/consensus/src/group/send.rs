@@ -12,6 +12,12 @@ impl<S: LogStore> Group<S> {
     pub(super) fn post(&mut self, message: Message, out: &mut Output) {
         // Report only the durable commit index; the leader relies on it to release removed members.
         let durable_commit = |group: &Self| message.commit.min(group.log().durability().commit);
+        let vote_reply = |group: &Self| VoteReply {
+            granted: !message.reject,
+            commit: message.commit,
+            commit_term: message.commit_term,
+            has_uncertain_tail: group.log().uncertain_tail().is_some(),
+        };
         let body = match message.get_msg_type() {
             MessageType::MsgAppend => return self.post_probe(&message, out),
             MessageType::MsgAppendResponse => Body::AppendReply(AppendReply {
@@ -27,9 +33,12 @@ impl<S: LogStore> Group<S> {
                 read: self.serves_reads,
             }),
             MessageType::MsgRequestVote => Body::Vote(candidacy(&message)),
-            MessageType::MsgRequestPreVote => Body::PreVote(candidacy(&message)),
-            MessageType::MsgRequestVoteResponse => Body::VoteReply(vote_reply(&message)),
-            MessageType::MsgRequestPreVoteResponse => Body::PreVoteReply(vote_reply(&message)),
+            MessageType::MsgRequestPreVote => {
+                self.begin_vote_count();
+                Body::PreVote(candidacy(&message))
+            }
+            MessageType::MsgRequestVoteResponse => Body::VoteReply(vote_reply(self)),
+            MessageType::MsgRequestPreVoteResponse => Body::PreVoteReply(vote_reply(self)),
             MessageType::MsgHeartbeat => Body::Heartbeat {
                 commit: self.confirmed_commit(message.commit),
                 quiesce: false,
@@ -64,13 +73,5 @@ fn candidacy(message: &Message) -> Candidacy {
         commit: message.commit,
         commit_term: message.commit_term,
         transfer: is_transfer(message),
-    }
-}
-
-fn vote_reply(message: &Message) -> VoteReply {
-    VoteReply {
-        granted: !message.reject,
-        commit: message.commit,
-        commit_term: message.commit_term,
     }
 }

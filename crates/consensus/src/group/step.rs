@@ -60,9 +60,16 @@ impl<S: LogStore> Group<S> {
         if matches!(body, Body::TimeoutNow) && (!self.may_campaign() || self.is_withheld()) {
             return Ok(());
         }
+        if self.step_caching(from, term, &body) {
+            return Ok(());
+        }
         if let Body::HeartbeatReply { commit, .. } = body {
             self.note_installed(from, commit);
         }
+        let granted = match &body {
+            Body::PreVoteReply(reply) | Body::VoteReply(reply) if reply.granted => Some(*reply),
+            _ => None,
+        };
         let accepted = match &body {
             Body::AppendReply(reply) if reply.rejected.is_none() => Some((reply.index, reply.read)),
             _ => None,
@@ -103,9 +110,12 @@ impl<S: LogStore> Group<S> {
             .then(|| self.before_response(from))
             .flatten();
         self.run_guarded("stepping", |group| {
-            match group.raw.step(message) {
-                Ok(()) | Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => {}
-                Err(error) => return Err(error.to_string()),
+            match granted {
+                Some(vote) => (group
+                    .admit_vote(message, vote.has_uncertain_tail)
+                    .into_iter())
+                .try_for_each(|message| group.step_raft(message))?,
+                None => group.step_raft(message)?,
             }
             group.guard_progress(from);
             if let Some(before) = before {
@@ -120,6 +130,13 @@ impl<S: LogStore> Group<S> {
             self.campaign();
         }
         Ok(())
+    }
+
+    fn step_raft(&mut self, message: Message) -> Result<(), String> {
+        match self.raw.step(message) {
+            Ok(()) | Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        }
     }
 
     /// Whether a voter that asks for votes lacks entries that this replica has.
@@ -251,6 +268,9 @@ impl<S: LogStore> Group<S> {
                 return Err(Dropped::Malformed(
                     "snapshots must be transferred separately",
                 ));
+            }
+            Body::Cached { .. } | Body::LogEndQuery { .. } | Body::LogEnd { .. } => {
+                return Err(Dropped::Malformed("not a Raft message"));
             }
         }
         Ok(())

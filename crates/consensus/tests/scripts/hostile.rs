@@ -89,6 +89,7 @@ fn impossible_numbers_stop_nothing() {
         granted: true,
         commit: huge,
         commit_term: huge,
+        has_uncertain_tail: false,
     };
     let rejected = |hint| AppendReply {
         index: huge,

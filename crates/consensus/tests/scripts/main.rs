@@ -4,6 +4,7 @@
 //! completion and message delivery.
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
+mod caching;
 mod elections;
 mod hostile;
 mod idle;

@@ -375,6 +375,7 @@ fn lower_term_vote_rejection_advances_the_commit_index() {
             granted: false,
             commit,
             commit_term,
+            has_uncertain_tail: false,
         }),
     };
     world.group(2).step(rejection(term + 1)).unwrap();

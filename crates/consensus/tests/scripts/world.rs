@@ -32,6 +32,12 @@ pub(crate) struct Disk {
     pub(crate) committed: u64,
     commit_durable: u64,
     pub(crate) full: bool,
+    /// Whether the log uses write caching.
+    pub(crate) caches: bool,
+    pub(crate) uncertain_tail: Option<u64>,
+    /// The number of possible losses that were recorded.
+    pub(crate) losses: usize,
+    power_losses: u64,
 }
 
 /// A summary of deleted entries.
@@ -175,6 +181,27 @@ impl MemLog {
 
 impl LogStore for MemLog {
     type Staged = MemStaged;
+
+    fn cached_index(&self) -> Option<u64> {
+        let disk = self.disk();
+        disk.caches.then(|| disk.last())
+    }
+
+    fn uncertain_tail(&self) -> Option<u64> {
+        self.disk().uncertain_tail
+    }
+
+    fn confirm_tail(&self) {
+        self.disk().uncertain_tail = None;
+    }
+
+    fn record_possible_loss(&self, _: i64) -> i64 {
+        let mut disk = self.disk();
+        disk.losses += 1;
+        disk.frames
+            .last()
+            .map_or(disk.base.offset, |last| last.header.next_offset())
+    }
 
     fn first_index(&self) -> u64 {
         self.disk().base.index + 1
@@ -445,6 +472,8 @@ impl World {
         let last = disk.frames.last().map_or(disk.base.term, |f| f.header.term);
         disk.hard.term = disk.hard.term.max(last);
         disk.committed = disk.commit_durable.min(durable);
+        disk.power_losses += 1;
+        disk.uncertain_tail = disk.caches.then_some(disk.power_losses);
     }
 
     pub(crate) fn restart(&mut self, node: NodeId) {

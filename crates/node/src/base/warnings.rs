@@ -42,6 +42,8 @@ pub enum WarningSubject {
     DrainedOffline,
     /// Leadership that is lost again and again.
     Stalls,
+    /// Records that a power loss may have taken from topics with write caching.
+    PossibleLoss,
     /// A topic that allows larger batches than this broker accepts.
     BatchSize,
     /// Topics that should be compacted, but are not.

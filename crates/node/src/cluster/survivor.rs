@@ -91,6 +91,7 @@ fn describe(
         checked_index,
         chains: indexes.map(|index| chain_at(log, *index)).collect(),
         leads,
+        has_uncertain_tail: log.uncertain_tail().is_some(),
     }
 }
 

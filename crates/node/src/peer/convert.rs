@@ -69,6 +69,9 @@ pub(crate) fn message_to_wire(envelope: Envelope) -> Option<pb::RaftMessage> {
         }),
         Body::Heartbeat { .. } | Body::HeartbeatReply { .. } => return None,
         Body::TimeoutNow => Wire::TimeoutNow(pb::TimeoutNow {}),
+        Body::Cached { index } => Wire::Cached(index),
+        Body::LogEndQuery { restart } => Wire::LogEndQuery(restart),
+        Body::LogEnd { restart, index } => Wire::LogEnd(pb::LogEnd { restart, index }),
         Body::Snapshot(mark) => Wire::Snapshot(pb::SnapshotMark {
             index: mark.index,
             term: mark.term,
@@ -283,6 +286,9 @@ pub(super) fn from_wire(message: pb::RaftMessage) -> Result<Envelope, ApiError> 
             read: reply.read,
         }),
         Wire::TimeoutNow(_) => Body::TimeoutNow,
+        Wire::Cached(index) => Body::Cached { index },
+        Wire::LogEndQuery(restart) => Body::LogEndQuery { restart },
+        Wire::LogEnd(pb::LogEnd { restart, index }) => Body::LogEnd { restart, index },
         Wire::Snapshot(mark) => Body::Snapshot(SnapshotMark {
             index: mark.index,
             term: mark.term,
@@ -358,6 +364,7 @@ fn vote_to_wire(reply: VoteReply) -> pb::VoteReply {
         granted: reply.granted,
         commit: reply.commit,
         commit_term: reply.commit_term,
+        has_uncertain_tail: reply.has_uncertain_tail,
     }
 }
 
@@ -366,6 +373,7 @@ fn vote_from_wire(reply: &pb::VoteReply) -> VoteReply {
         granted: reply.granted,
         commit: reply.commit,
         commit_term: reply.commit_term,
+        has_uncertain_tail: reply.has_uncertain_tail,
     }
 }
 

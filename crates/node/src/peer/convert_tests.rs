@@ -53,11 +53,14 @@ fn candidacy() -> impl Strategy<Value = Candidacy> {
 }
 
 fn vote() -> impl Strategy<Value = VoteReply> {
-    any::<(bool, u64, u64)>().prop_map(|(granted, commit, commit_term)| VoteReply {
-        granted,
-        commit,
-        commit_term,
-    })
+    any::<(bool, u64, u64, bool)>().prop_map(
+        |(granted, commit, commit_term, has_uncertain_tail)| VoteReply {
+            has_uncertain_tail,
+            granted,
+            commit,
+            commit_term,
+        },
+    )
 }
 
 fn body() -> impl Strategy<Value = Body> {
@@ -81,6 +84,9 @@ fn body() -> impl Strategy<Value = Body> {
         any::<(u64, bool)>()
             .prop_map(|(commit, quiesced)| Body::HeartbeatReply { commit, quiesced }),
         Just(Body::TimeoutNow),
+        any::<u64>().prop_map(|index| Body::Cached { index }),
+        any::<u64>().prop_map(|restart| Body::LogEndQuery { restart }),
+        any::<(u64, u64)>().prop_map(|(restart, index)| Body::LogEnd { restart, index }),
         (any::<u64>(), any::<u64>(), vec(any::<u8>(), 0..40)).prop_map(|(index, term, bytes)| {
             Body::Snapshot(SnapshotMark {
                 index,

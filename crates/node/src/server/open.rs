@@ -107,6 +107,9 @@ fn options(config: &BrokerConfig) -> StoreOptions {
         direct_sync_bytes: config.storage.direct_sync_bytes.0,
         checkpoint_bytes: config.storage.checkpoint_bytes.0,
         open_files_max: config.storage.open_files_max,
+        cached_bytes_max: StoreOptions::default()
+            .cached_bytes_max
+            .min(config.limits.broker_in_flight_bytes.0 / 4),
         group_commit_interval: config.storage.sync_interval.duration(),
         sync_threads: config.storage.sync_threads,
         compaction_threads: config.compaction.threads,

@@ -29,6 +29,7 @@ pub(super) fn update(replicas: &LocalReplicas, config: &BrokerConfig, lifecycle:
         .warning(std::time::Instant::now());
     warnings.update(WarningSubject::NoRoom, without_room(replicas));
     warnings.set(WarningSubject::Stalls, stalls);
+    warnings.set(WarningSubject::PossibleLoss, possible_losses(replicas));
     warnings.set(WarningSubject::Compaction, uncompacted(replicas));
     warnings.set(
         WarningSubject::AccessOff,
@@ -66,6 +67,28 @@ fn without_room(replicas: &LocalReplicas) -> Option<String> {
         logs.len(),
         topology.topic_name(first.topic),
         first.partition
+    ))
+}
+
+fn possible_losses(replicas: &LocalReplicas) -> Option<String> {
+    const LISTED_MAX: usize = 20;
+    let (now_ms, logs) = (replicas.clock.now_ms(), replicas.store.logs());
+    let losses = logs.iter().filter_map(|log| {
+        let (loss, spec) = (log.possible_loss(now_ms)?, log.spec());
+        let topic = replicas.topology.topic_name(spec.topic);
+        Some(format!(
+            "{topic}/{} from offset {}",
+            spec.partition, loss.offset
+        ))
+    });
+    let mut losses = Vec::from_iter(losses);
+    let count = losses.len();
+    if count > LISTED_MAX {
+        losses.splice(LISTED_MAX.., ["and more in this broker's log".to_owned()]);
+    }
+    (count > 0).then(|| format!(
+        "after a power loss, acknowledged records may be missing in {count} partition(s) with write.caching: {}. This warning ends after a day",
+        losses.join(", ")
     ))
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::future::Either;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::{Batch, Limits, TimestampType};
-use timberline_replica::{DelayCheck, WriteOptions, WriteOrigin};
+use timberline_replica::{Acknowledgement, DelayCheck, WriteOptions, WriteOrigin};
 use timberline_state::topic::config::TopicConfig;
 use timberline_storage::SequenceCheck;
 use tokio::sync::oneshot;
@@ -188,6 +188,12 @@ pub(super) fn submit(
         true => DelayCheck::EndOffsetMax(node.delays.end_offset_max(partition)),
         false => DelayCheck::UncheckedTimes,
     });
+    let acknowledgement = match origin {
+        WriteOrigin::Sequential | WriteOrigin::Pipelined if config.caches_writes => {
+            Acknowledgement::Cached
+        }
+        _ => Acknowledgement::Synced,
+    };
     node.replicas.shards.submit(
         partition.replica,
         Work::Batch {
@@ -197,6 +203,7 @@ pub(super) fn submit(
                 log_append_time: config.log_append_time,
                 term: None,
                 delay_check,
+                acknowledgement,
             },
             ticket: ticket.traced(trace),
         },

@@ -1809,7 +1809,10 @@ pub struct RaftMessage {
     pub to: u64,
     #[prost(uint64, tag = "4")]
     pub term: u64,
-    #[prost(oneof = "raft_message::Body", tags = "5, 6, 7, 8, 9, 10, 13, 14")]
+    #[prost(
+        oneof = "raft_message::Body",
+        tags = "5, 6, 7, 8, 9, 10, 13, 14, 15, 16, 17"
+    )]
     pub body: ::core::option::Option<raft_message::Body>,
 }
 /// Nested message and enum types in `RaftMessage`.
@@ -1832,6 +1835,15 @@ pub mod raft_message {
         TimeoutNow(super::TimeoutNow),
         #[prost(message, tag = "14")]
         Snapshot(super::SnapshotMark),
+        /// These three are for write caching, and require feature level 19.
+        /// The last matching index that the sender has written, but possibly not synced.
+        #[prost(uint64, tag = "15")]
+        Cached(u64),
+        /// Asks the leader where its log ends. The number differs after each restart of the sender.
+        #[prost(uint64, tag = "16")]
+        LogEndQuery(u64),
+        #[prost(message, tag = "17")]
+        LogEnd(super::LogEnd),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1855,6 +1867,17 @@ pub struct VoteReply {
     pub commit: u64,
     #[prost(uint64, tag = "3")]
     pub commit_term: u64,
+    /// The voter may lack entries that it has acknowledged from the page cache.
+    #[prost(bool, tag = "4")]
+    pub has_uncertain_tail: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogEnd {
+    /// The number in the query.
+    #[prost(uint64, tag = "1")]
+    pub restart: u64,
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Append {
@@ -2211,6 +2234,9 @@ pub struct Survivor {
     /// Although it is unproven, the broker can continue from this replica if there is no other.
     #[prost(bool, tag = "17")]
     pub can_continue: bool,
+    /// See VoteReply.
+    #[prost(bool, tag = "18")]
+    pub has_uncertain_tail: bool,
 }
 /// Confirms leadership through Forward. The request lists partitions that the sender leads, and the
 /// response has the terms of those that the receiver hosts. A leader of a later term would have

@@ -8,7 +8,7 @@ use timberline_storage::{Appended, Decision, Error, SequenceCheck};
 use super::{BurstContext, Replica};
 use crate::bugs::Bug;
 use crate::host::{Fault, Host};
-use crate::rejection::{Acked, Rejection};
+use crate::rejection::{Acked, Acknowledgement, Rejection};
 
 /// Where a batch comes from, which determines how its sequence numbers and offsets are checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -81,6 +81,8 @@ pub struct WriteOptions {
     pub term: Option<u64>,
     /// `None` for other topics, and for copies.
     pub delay_check: Option<DelayCheck>,
+    /// The earliest point for the response.
+    pub acknowledgement: Acknowledgement,
 }
 
 impl<O: Host> Replica<O> {
@@ -174,6 +176,7 @@ impl<O: Host> Replica<O> {
         let now_ms = context.host.append_time_ms(context.now.ms, last_ms);
         let mut acked = Acked {
             log_append_time_ms: log_append_time.then_some(now_ms),
+            acknowledgement: options.acknowledgement,
             ..self.acked_at(0)
         };
         let check = match is_restored || context.settings.has_bug(Bug::SkipSequences) {

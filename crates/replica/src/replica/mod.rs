@@ -189,6 +189,10 @@ impl<O: Host> Replica<O> {
         if rose {
             self.report_commit(earlier_voters);
         }
+        if let Some(offset) = context.outbox.output.missing_from.take() {
+            self.report_possible_loss(offset);
+            context.host.may_have_lost(&self.partition, offset);
+        }
         self.release_permits();
         self.offer(context);
         self.post(context.outbox);
@@ -207,7 +211,7 @@ impl<O: Host> Replica<O> {
         }
         if !self.pending.is_empty() {
             debug_assert!(self.group.is_leader(), "INV-7: only a leader has waiters");
-            self.respond_committed(self.group.commit_index(), context.host);
+            self.send_responses(context.host);
         }
     }
 

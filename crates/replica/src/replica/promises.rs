@@ -1,7 +1,7 @@
 //! Reports votes, acknowledgments and commits to a simulation, which verifies them on its disks.
 
 use timberline_consensus::{Body, Envelope, Member, Membership};
-use timberline_runtime::{Promise, PromiseKind};
+use timberline_runtime::{Promise, PromiseKind, RarePath};
 
 use super::Replica;
 use crate::host::Host;
@@ -38,6 +38,11 @@ impl<O: Host> Replica<O> {
                 _ => return None,
             }))
         });
+    }
+
+    pub(super) fn report_possible_loss(&self, offset: i64) {
+        RarePath::PossibleLoss.reach();
+        Promise::report(|| Some(self.promise(PromiseKind::PossibleLoss { offset })));
     }
 
     /// The voters for [`Replica::report_commit`], which an iteration may change. `None` outside a simulation.

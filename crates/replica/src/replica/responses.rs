@@ -1,10 +1,10 @@
-//! Responses that wait for a commit, in log order.
+//! Responses that wait for a commit or, under write caching, for a majority's writes. They are sent in log order.
 
 use std::collections::VecDeque;
 
 use super::Replica;
 use crate::host::Host;
-use crate::rejection::{Acked, Rejection, epoch_of};
+use crate::rejection::{Acked, Acknowledgement, Rejection, epoch_of};
 
 /// Queue capacity retained while idle.
 const RETAINED_PENDING_CAPACITY: usize = 64;
@@ -24,6 +24,7 @@ impl<O: Host> Replica<O> {
             log_append_time_ms: None,
             duplicate: false,
             log_start: self.log().segments().log_start(),
+            acknowledgement: Acknowledgement::Synced,
         }
     }
 
@@ -43,12 +44,16 @@ impl<O: Host> Replica<O> {
         }
     }
 
-    pub(super) fn respond_committed(&mut self, committed: u64, host: &mut O) {
+    pub(super) fn send_responses(&mut self, host: &mut O) {
         let log_start = self.log().segments().log_start();
-        let is_done = |first: &Pending<O::Waiter>| first.acked.index <= committed;
-        while self.pending.front().is_some_and(is_done)
-            && let Some(Pending { acked, waiter }) = self.pending.pop_front()
-        {
+        let (committed, mut cached) = (self.group.commit_index(), None);
+        let is_done = |first: &&Pending<O::Waiter>| {
+            first.acked.index <= committed
+                || first.acked.acknowledgement == Acknowledgement::Cached
+                    && first.acked.index <= *cached.get_or_insert_with(|| self.group.cached_index())
+        };
+        let done = self.pending.iter().take_while(is_done).count();
+        for Pending { acked, waiter } in self.pending.drain(..done) {
             debug_assert_eq!(
                 acked.leader_epoch,
                 epoch_of(self.group.term()),

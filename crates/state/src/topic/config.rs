@@ -15,6 +15,8 @@ const REPLICA_LIST_LEN_MAX: usize = 32_767;
 
 /// The policy under which only a newer record of the same key replaces a record.
 const COMPACT: &str = "compact";
+/// The setting under which batches are acknowledged before they are synced.
+pub const WRITE_CACHING: &str = "write.caching";
 /// Kafka's defaults of `min.cleanable.dirty.ratio` and `delete.retention.ms`.
 const DIRTY_RATIO: f64 = 0.5;
 const TOMBSTONE_MS: u64 = 86_400_000;
@@ -48,6 +50,8 @@ pub struct TopicConfig {
     pub timestamp_after_ms: Option<u64>,
     /// `segment.reuse`: whether the files of deleted segments may be reused for new segments.
     pub reuses_segments: bool,
+    /// See [`WRITE_CACHING`].
+    pub caches_writes: bool,
     /// Set if `cleanup.policy` includes `compact`.
     pub compaction: Option<CompactionSettings>,
     pub tiering: TierSettings,
@@ -507,6 +511,12 @@ pub const KEYS: &[Key] = &[
         default: |_| false.to_string(),
         check: |text, _| only_false(text),
     },
+    Key {
+        name: WRITE_CACHING,
+        documentation: "Whether a batch is acknowledged once a majority has written it, and synced afterwards. A power loss of a majority can then lose the last records. Consumers see only synced records, and transactions are always synced.",
+        default: |_| false.to_string(),
+        check: |text, _| boolean(text),
+    },
 ];
 
 pub(super) fn reject(key: &str, message: String) -> ApiError {
@@ -632,6 +642,7 @@ impl TopicConfig {
                     .filter(|ms| *ms <= MS_MAX as u64),
             },
             reuses_segments: text("segment.reuse").is_none_or(|reuses| reuses == "true"),
+            caches_writes: is_true(WRITE_CACHING),
             segment_bytes: size("segment.bytes", defaults.segment_bytes),
             segment_ms: size("segment.ms", defaults.segment_ms).min(MS_MAX as u64),
             retention_bytes,

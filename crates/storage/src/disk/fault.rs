@@ -97,6 +97,7 @@ impl FaultDisk {
         let mut state = copy.state.lock();
         state.tree.files_mut().for_each(|file| file.lose_unsynced());
         state.tree.lose_unsynced_entries();
+        state.stats.power_losses += 1;
         state.clear_scheduled();
         (state.capacity, state.map_error) = (None, None);
         drop(state);
@@ -319,6 +320,10 @@ impl FaultDisk {
 }
 
 impl Disk for FaultDisk {
+    fn boot_id(&self) -> Option<Vec<u8>> {
+        Some(self.state.lock().stats.power_losses.to_string().into())
+    }
+
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state.lock();
         let ino = state.open(path, mode)?;

@@ -62,6 +62,11 @@ impl RealDisk {
 }
 
 impl Disk for RealDisk {
+    fn boot_id(&self) -> Option<Vec<u8>> {
+        let id = std::fs::read("/proc/sys/kernel/random/boot_id").ok()?;
+        Some(id.trim_ascii().to_vec()).filter(|id| !id.is_empty())
+    }
+
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = OpenOptions::new();
         options.read(true).mode(FILE_MODE);

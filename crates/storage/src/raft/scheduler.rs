@@ -46,6 +46,8 @@ pub(crate) struct Queue {
     pub(crate) ages: VecDeque<Arc<Segment>>,
     /// The reference time for age calculations, waiting to be saved.
     pub(crate) save: Option<Ages>,
+    /// When the list of the replicas that cache writes is to be updated.
+    pub(crate) cache_list_due: Option<Instant>,
     /// Whether a checkpoint has been requested.
     pub(crate) checkpoint_wanted: bool,
     /// Pending liveness probes for the flusher.
@@ -88,6 +90,11 @@ impl Scheduler {
             queue.probes.push(Probe(callback));
         }
         self.wake.notify_one();
+    }
+
+    pub(crate) fn want_cache_list(&self) {
+        self.queue.lock().cache_list_due = Some(Instant::now());
+        self.wake_maintenance.notify_one();
     }
 
     /// Queues a sealed segment for the maintenance thread to load its newest timestamp.

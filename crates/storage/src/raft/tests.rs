@@ -13,6 +13,7 @@ mod repair;
 mod retention;
 mod snapshots;
 mod summary;
+mod write_caching;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -6,7 +6,7 @@
 //!
 //! Each log has a contiguous prefix that is known to be durable: the bytes covered by the
 //! checkpoint table, by journaled frames, or by direct-sync records. The intact frames of an
-//! unfinished grouped sync extend it. Anything after the first gap was never acknowledged and is
+//! unfinished grouped sync, or of a log that caches writes, extend it. Anything after the first gap was never acknowledged and is
 //! truncated. A corrupt frame within the prefix is quarantined, never truncated.
 //! Recovery ends with a checkpoint, so its result is durable before it is visible.
 //! Appends never continue in a segment that may have stray bytes after its tail.
@@ -51,6 +51,7 @@ use crate::format::table::{Table, TableReplica};
 use crate::options::LogConfig;
 use crate::raft::RaftLog;
 use crate::raft::scheduler::Scheduler;
+use crate::store::caching::StoredList;
 use crate::store::checkpoint::Checkpoints;
 use crate::store::erase::Erasure;
 use crate::store::external::ExternalJournal;
@@ -186,13 +187,31 @@ pub(crate) fn open(
         .iter()
         .filter(|(c, _)| !c.closing)
         .count() as u64;
+    let cache_list = StoredList::read(&shared);
+    if matches!(cache_list, StoredList::Unknown) {
+        report.damage.push(
+            "the file write-cache is damaged; any replica may have lost cached writes".into(),
+        );
+    }
+    if !shared.has_bug(Bug::DiscardCached) {
+        replay.keep_cached_frames(|replica| cache_list.was_caching(replica))?;
+    }
     let recovered = replay.finish(ends_lost, &mut report)?;
     let (dead, pending_deletion) = (recovered.dead, recovered.pending_deletion);
-    let store = assemble(shared, scheduler, lock, found, boot, recovered.logs);
+    let store = assemble(
+        shared,
+        scheduler,
+        lock,
+        found,
+        boot,
+        cache_list,
+        recovered.logs,
+    );
     // Keep these files in case the new checkpoint table is lost and replay starts from the previous
     // one.
     store.inner.checkpoints.lock().removed_segments = pending_deletion;
     report.files_deleted = conclude(&store, ends_lost, dead)?;
+    store.apply_cache_list();
     let logs = store.logs();
     for log in &logs {
         log.seal_closed();
@@ -296,6 +315,7 @@ fn assemble(
     lock: DirLock,
     found: DirectoryState,
     boot: u64,
+    cache_list: StoredList,
     recovered: Vec<(crate::ids::ReplicaSpec, crate::raft::LogParts)>,
 ) -> Store {
     let logs: BTreeMap<_, _> = recovered
@@ -350,6 +370,7 @@ fn assemble(
                 pending_deletion: Vec::new(),
                 last_rows: Vec::new(),
             }),
+            cache_list: Mutex::new(cache_list),
             directory: found.table.directory,
             boot,
             lock,

@@ -188,6 +188,10 @@ fn run_maintenance(store: &Store, pool: &Sender<Sync>, indexer: &Sender<PendingS
             closed_at = Instant::now();
         }
         free_memory::release_if_due();
+        match shared.poisoned() {
+            None => store.update_cache_list(),
+            Some(_) => store.distrust_page_cache(),
+        }
         // An error has already poisoned the directory.
         let erase_at = store.erase_journal(Instant::now()).ok().flatten();
         let release_at = Instant::now() + RELEASE_INTERVAL;
@@ -201,6 +205,8 @@ fn run_maintenance(store: &Store, pool: &Sender<Sync>, indexer: &Sender<PendingS
             if queue.stop {
                 return;
             }
+            let cache_list_due = queue.cache_list_due.filter(|_| shared.poisoned().is_none());
+            let wake_at = cache_list_due.map_or(wake_at, |at| at.min(wake_at));
             let idle = queue.seals.is_empty()
                 && queue.ages.is_empty()
                 && queue.save.is_none()
@@ -357,7 +363,9 @@ impl Store {
                 self.checkpoint_now(false)?;
             }
         }
-        self.checkpoint_now(true)
+        self.checkpoint_now(true)?;
+        self.write_cache_list(false);
+        Ok(())
     }
 
     /// Runs a checkpoint on the calling thread.

@@ -100,7 +100,8 @@ fn broker_synonym(key: &str) -> Option<String> {
         "flush.ms" => "log.flush.interval.ms".to_owned(),
         "follower.replication.throttled.replicas"
         | "leader.replication.throttled.replicas"
-        | "segment.reuse" => {
+        | "segment.reuse"
+        | "write.caching" => {
             return None;
         }
         "max.message.bytes" => "message.max.bytes".to_owned(),

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use timberline_consensus::NodeId;
 use timberline_proto::internal as pb;
 use timberline_replica::{
-    Acked, CatchUp, Election, Fault, Host, LeaderState, OfferedSnapshot, Progress, Reason,
-    Rejection,
+    Acked, Acknowledgement, CatchUp, Election, Fault, Host, LeaderState, OfferedSnapshot, Progress,
+    Reason, Rejection,
 };
 use timberline_runtime::{PastBug, Promise, PromiseKind};
 use timberline_storage::{ColdRead, ReplicaId};
@@ -149,6 +149,14 @@ impl Host for ShardContext {
             .record_loss(std::time::Instant::now());
     }
 
+    fn may_have_lost(&mut self, hosted: &Hosted, offset: i64) {
+        let (topic, partition) = (
+            self.topology.topic_name(hosted.partition.topic),
+            hosted.partition.number,
+        );
+        tracing::warn!(%topic, partition, offset, "acknowledged records from this offset may be missing, because a majority of the replicas has lost its cached writes");
+    }
+
     fn appended(&mut self, waiter: &mut Waiter) {
         if let Waiter::Ticket(ticket) = waiter {
             ticket.trace_mut().appended();
@@ -166,7 +174,9 @@ impl Host for ShardContext {
                 cause,
             ))),
             Ok(acked) => {
-                report_response(&hosted.partition, acked.index);
+                if acked.acknowledgement == Acknowledgement::Synced {
+                    report_response(&hosted.partition, acked.index);
+                }
                 Ok(acked)
             }
         };

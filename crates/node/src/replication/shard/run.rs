@@ -114,7 +114,7 @@ impl Shard {
         }
     }
 
-    /// Between iterations, no replica has acknowledged or announced more than its log has committed.
+    /// Between iterations, no replica has announced more than its log has committed. Only write caching acknowledges more.
     fn cuts(&self) -> Vec<LogCut> {
         let cuts = self.replicas.leaders().map(|replica| {
             let partition = Arc::clone(&replica.partition().partition);

@@ -139,6 +139,7 @@ pub fn restore_topics(
         let config = topic.config.clone().into_iter().collect();
         super::registry::check_topic(table, &config, 1)?;
         super::delays::check_level(table, &config)?;
+        super::check_write_caching(table, &config)?;
         if restore.cluster.is_none() && !restore.replaces_topics {
             super::delays::check_name(table, &topic.name, &config)?;
             // The original may have delivered the copy's records.

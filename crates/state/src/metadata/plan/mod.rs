@@ -389,6 +389,7 @@ pub fn create_topic(
     }
     let explicit = new.config.clone().into_iter().collect();
     check_tiering(table, &Explicit::new(), &explicit, bounds)?;
+    check_write_caching(table, &explicit)?;
     registry::check_topic(table, &explicit, partitions as usize)?;
     delays::check_topic(table, new.name, &explicit, partitions as usize)?;
     Ok(Command::CreateTopic(pb::CreateTopic {
@@ -458,6 +459,21 @@ pub fn raise_epoch(table: &Table, id: i64, epoch: i32) -> Result<Option<Command>
         epoch: epoch + 1,
     };
     Ok((grant.epoch < PRODUCER_EPOCH_MAX).then_some(Command::GrantEpoch(grant)))
+}
+
+fn check_write_caching(table: &Table, explicit: &Explicit) -> Result<(), ApiError> {
+    let is_on = explicit
+        .get(config::WRITE_CACHING)
+        .is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    if !is_on || table.feature_level() >= WRITE_CACHING_LEVEL {
+        return Ok(());
+    }
+    let message = format!(
+        "write caching requires feature level {WRITE_CACHING_LEVEL}; see `timberline cluster level`"
+    );
+    Err(ApiError::new(Reason::InvalidConfig, message)
+        .with("key", config::WRITE_CACHING)
+        .with_field("config"))
 }
 
 fn check_not_internal(topic: &Topic) -> Result<(), ApiError> {
@@ -592,6 +608,7 @@ pub fn alter_config(
     after.retain(|key, _| !unset.contains(key));
     after.extend(set.clone());
     check_tiering(table, &topic.config, &after, bounds)?;
+    check_write_caching(table, &after)?;
     registry::check_topic(table, &after, topic.partitions.len())?;
     delays::check_topic(table, &topic.name, &after, topic.partitions.len())?;
     delays::check_reduction(&topic.config, &after, &bounds.defaults)?;

@@ -184,12 +184,19 @@ pub fn select_survivor(
 
 /// Whether the partition has a leader or can elect one.
 fn is_alive(partition: &Partition, left: &[SurvivingReplica]) -> bool {
-    let usable = |one: &&Replica| {
-        let mut usable = left.iter().filter(|left| left.is_usable());
-        usable.any(|left| left.report.replica_id == one.id)
+    let alive = |replicas: &[Replica]| {
+        let is_voter = |left: &&SurvivingReplica| {
+            left.is_usable() && replicas.iter().any(|one| one.id == left.report.replica_id)
+        };
+        let voters = left.iter().filter(is_voter);
+        let certain = voters
+            .clone()
+            .filter(|left| !left.report.has_uncertain_tail)
+            .count();
+        let (count, all) = (voters.count(), replicas.len());
+        // After a power loss under write caching, an election may need every voter.
+        count >= majority(all) && (2 * certain >= all || count == all)
     };
-    let alive =
-        |replicas: &[Replica]| replicas.iter().filter(usable).count() >= majority(replicas.len());
     left.iter().any(|left| left.report.leads)
         || alive(&partition.replicas) && alive(partition.target())
 }

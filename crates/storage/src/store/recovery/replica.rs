@@ -1,5 +1,7 @@
 //! Replays the journal per replica to determine the live segments and their durable ranges.
 
+mod cached;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;

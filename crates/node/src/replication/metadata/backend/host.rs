@@ -154,6 +154,7 @@ impl Backend {
             makes_space: false,
             is_state_log: timberline_proto::internal_topics::is_state_log(&topic.name),
             reuses_files: config.reuses_segments,
+            caches_writes: config.caches_writes,
         }
     }
 

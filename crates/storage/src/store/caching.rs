@@ -1,0 +1,179 @@
+//! Keeps the list of the replicas that use write caching, and applies it in recovery (ADR 0083).
+//!
+//! ```text
+//! Off ──configured, and listed durably──► On ──no longer configured──► Ending ──synced──► Off
+//! ```
+//!
+//! **Invariants.** A log is listed for as long as the page cache alone holds entries that it has
+//! acknowledged. An outdated list errs on the safe side, so a failed update is only retried.
+
+use std::io::{self, ErrorKind};
+use std::time::{Duration, Instant};
+
+use timberline_runtime::RarePath;
+
+use crate::disk::OpenMode;
+use crate::files::Shared;
+use crate::format::cache_list::CacheList;
+use crate::ids::ReplicaId;
+use crate::raft::caching::Caching;
+use crate::store::Store;
+
+const FILE: &str = "write-cache";
+const NEW_FILE: &str = "write-cache.new";
+/// A longer file is damaged.
+const FILE_BYTES_MAX: u64 = 64 << 20;
+/// The pause before an unfinished update is repeated.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// The list as it is on the disk.
+#[derive(Debug)]
+pub(crate) enum StoredList {
+    /// A missing file is an empty list.
+    Known(CacheList),
+    /// Any replica may be listed.
+    Unknown,
+}
+
+impl StoredList {
+    pub(crate) fn read(shared: &Shared) -> StoredList {
+        let read = shared
+            .disk
+            .open(&shared.dir.join(FILE), OpenMode::ReadOnly)
+            .and_then(|file| {
+                let mut bytes = vec![0; file.len()?.min(FILE_BYTES_MAX) as usize];
+                file.read_at(0, &mut bytes).map(|_| bytes)
+            });
+        match read {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                StoredList::Known(CacheList::default())
+            }
+            read => read
+                .ok()
+                .and_then(|bytes| CacheList::decode(&bytes))
+                .map_or(StoredList::Unknown, StoredList::Known),
+        }
+    }
+
+    /// Whether the replica may have acknowledged entries that the journal does not name.
+    pub(crate) fn was_caching(&self, replica: ReplicaId) -> bool {
+        match self {
+            StoredList::Known(list) => list.caching.contains(&replica),
+            StoredList::Unknown => true,
+        }
+    }
+}
+
+impl Store {
+    /// Marks the recovered logs whose cached entries were in another page cache than the current one.
+    pub(crate) fn apply_cache_list(&self) {
+        let stored = self.inner.cache_list.lock();
+        if matches!(&*stored, StoredList::Known(list) if list.is_empty()) {
+            return;
+        }
+        let boot_id = self.shared().disk.boot_id();
+        for log in self.logs() {
+            let (replica, mut cache) = (log.spec.replica, log.cache.lock());
+            let is_uncertain = match &*stored {
+                StoredList::Known(list) => {
+                    cache.loss = list.losses.get(&replica).copied();
+                    let is_same_boot = boot_id.as_ref() == Some(&list.boot_id);
+                    list.uncertain.contains(&replica)
+                        || list.caching.contains(&replica) && !is_same_boot
+                }
+                StoredList::Unknown => true,
+            };
+            if is_uncertain {
+                RarePath::UncertainTail.reach();
+                cache.uncertain_tail = Some(self.boot());
+            }
+        }
+        self.scheduler().want_cache_list();
+    }
+
+    /// Brings the list up to date if that is due, and lets the newly listed logs use write caching. Blocking;
+    /// runs on the maintenance thread.
+    pub fn update_cache_list(&self) {
+        let now = Instant::now();
+        let is_due = self
+            .scheduler()
+            .queue
+            .lock()
+            .cache_list_due
+            .take_if(|at| *at <= now)
+            .is_some();
+        if is_due && !self.write_cache_list(true) {
+            self.scheduler()
+                .queue
+                .lock()
+                .cache_list_due
+                .get_or_insert(now + RETRY);
+        }
+    }
+
+    /// Returns whether no further update is needed.
+    pub(crate) fn write_cache_list(&self, may_cache: bool) -> bool {
+        let (shared, mut stored) = (self.shared(), self.inner.cache_list.lock());
+        let (mut list, mut wanted, mut is_final) = (CacheList::default(), Vec::new(), true);
+        for log in self.logs() {
+            let (replica, is_wanted) = (log.spec.replica, may_cache && log.config().caches_writes);
+            if log.update_caching(is_wanted) {
+                list.caching.insert(replica);
+                is_final &= is_wanted;
+            }
+            let cache = *log.cache.lock();
+            list.uncertain.extend(cache.uncertain_tail.map(|_| replica));
+            list.losses.extend(cache.loss.map(|loss| (replica, loss)));
+            wanted.extend(is_wanted.then_some(log));
+        }
+        if !list.caching.is_empty() {
+            // Without a boot ID, every crash counts as a power loss.
+            list.boot_id = shared.disk.boot_id().unwrap_or_default();
+        }
+        if !matches!(&*stored, StoredList::Known(known) if *known == list) {
+            *stored = StoredList::Unknown;
+            if let Err(error) = replace(shared, &list) {
+                tracing::debug!(%error, "could not update the list of replicas that cache writes");
+                return false;
+            }
+            *stored = StoredList::Known(list);
+        }
+        for log in wanted {
+            log.cache.lock().caching = Caching::On;
+        }
+        is_final
+    }
+
+    /// Makes the next start treat the page cache as lost, because the kernel drops pages whose write has failed.
+    pub(crate) fn distrust_page_cache(&self) {
+        if let StoredList::Known(list) = &mut *self.inner.cache_list.lock()
+            && !std::mem::take(&mut list.boot_id).is_empty()
+            && let Err(error) = replace(self.shared(), list)
+        {
+            tracing::warn!(%error, "could not record that cached writes may be lost");
+        }
+    }
+}
+
+/// Atomically and durably replaces the file, or removes it if the list is empty.
+fn replace(shared: &Shared, list: &CacheList) -> io::Result<()> {
+    let (disk, path, new) = (
+        &shared.disk,
+        shared.dir.join(FILE),
+        shared.dir.join(NEW_FILE),
+    );
+    let remove = |path| match disk.remove_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    };
+    remove(&new)?;
+    if list.is_empty() {
+        remove(&path)?;
+    } else {
+        let file = disk.open(&new, OpenMode::CreateNew)?;
+        file.write_at(0, &[&list.encode()])?;
+        file.sync()?;
+        disk.rename(&new, &path)?;
+    }
+    disk.sync_dir(&shared.dir)
+}
