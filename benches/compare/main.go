@@ -36,6 +36,7 @@ var (
 	limit    = flag.Int("records", math.MaxInt, "produce at most this many records")
 	create   = flag.Int("create", 0, "only create the topic, with this many partitions")
 	replicas = flag.Int("replicas", 1, "the replication factor of a new topic")
+	cached   = flag.Bool("cached", false, "create the topic with write.caching=true")
 	ca       = flag.String("ca", "", "use TLS, and trust this certificate")
 	clients  = flag.Int("clients", 1, "producers; several spread their records over the partitions by key")
 	readers  = flag.Int("readers", 0, "read the topic with this many readers that do not decode")
@@ -112,6 +113,9 @@ func createTopic() {
 	defer admin.Close()
 	request := kmsg.NewPtrCreateTopicsRequest()
 	request.Topics = []kmsg.CreateTopicsRequestTopic{{Topic: *topic, NumPartitions: int32(*create), ReplicationFactor: int16(*replicas)}}
+	if *cached {
+		request.Topics[0].Configs = []kmsg.CreateTopicsRequestTopicConfig{{Name: "write.caching", Value: kmsg.StringPtr("true")}}
+	}
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(time.Second) {
 		response, err := request.RequestWith(context.Background(), admin)
 		if err == nil {

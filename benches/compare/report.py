@@ -7,7 +7,7 @@ from statistics import median
 Results = dict[str, dict[str, dict[str, list[float]]]]
 
 THROUGHPUT = "Throughput, MB/s"
-COLORS = {"Timberline": "#1b7f5c", "Kafka, not synced": "#6b7280", "Kafka, synced": "#c3c8d0"}
+COLORS = {"Timberline": "#1b7f5c", "Kafka, synced": "#6b7280", "Timberline, cached": "#7cc7ab", "Kafka, not synced": "#c3c8d0"}
 
 
 def number(value: float) -> str:
@@ -35,7 +35,7 @@ def chart(results: Results) -> str:
     scale = 500 / max((median(row[system]) for row in rows.values() for system in colors), default=1)
     parts = ['<rect width="100%" height="100%" fill="white"/>', '<text x="12" y="24" font-weight="bold">Throughput, MB/s</text>']
     for index, (system, color) in enumerate(colors.items()):
-        x = 170 + 170 * index
+        x = 170 + 135 * index
         parts.append(f'<rect x="{x}" y="13" width="12" height="12" fill="{color}"/><text x="{x + 18}" y="24">{system}</text>')
     y = 42
     for name, row in rows.items():

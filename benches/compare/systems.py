@@ -31,6 +31,7 @@ class Cluster:
     grpc_address: str = ""
     # Returns the new process IDs. The kernel does not evict pages that a process has mapped.
     restart: Callable[[], list[int]] | None = None
+    caches_writes: bool = False
 
     def cpu_seconds(self) -> float:
         stats = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self.pids)
@@ -95,6 +96,13 @@ def timberline(binary: Path, has_backup: bool, work: Path, brokers: int, disks: 
     finally:
         output(binary, "dev", "down", **env)
         shutil.rmtree(work / "cluster")
+
+
+@contextmanager
+def cached_timberline(binary: Path, work: Path, brokers: int, disks: list[Path]) -> Iterator[Cluster]:
+    with timberline(binary, False, work, brokers, disks) as cluster:
+        cluster.caches_writes = True
+        yield cluster
 
 
 @contextmanager

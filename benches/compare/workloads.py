@@ -58,7 +58,8 @@ class Load:
         return [self.work / "load", *target, "-for", f"{self.seconds}s", *options]
 
     def create(self, topic: str, partitions: int = 12) -> None:
-        output(*self.go("-topic", topic, "-create", partitions, "-replicas", len(self.cluster.pids)))
+        settings = ("-replicas", len(self.cluster.pids), f"-cached={self.cluster.caches_writes}")
+        output(*self.go("-topic", topic, "-create", partitions, *settings))
 
     def warm_up(self) -> None:
         self.create("live")
