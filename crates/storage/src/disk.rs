@@ -16,6 +16,7 @@
 //!
 //! Callers handle buffering, checksums and retries, and add paths to errors. All calls block.
 
+mod cache_id;
 #[cfg(feature = "fault-disk")]
 pub mod fault;
 mod quota;
@@ -141,8 +142,9 @@ pub trait Disk: Send + Sync + Debug + 'static {
     /// Size in bytes of the file system that holds `path`.
     fn total_bytes(&self, path: &Path) -> io::Result<u64>;
 
-    /// An ID that changes whenever the host loses its page cache, or `None` if it is unknown.
-    fn boot_id(&self) -> Option<Vec<u8>>;
+    /// An ID that changes whenever the file system that holds `path` loses its page cache: with a reboot,
+    /// and when it is mounted again. `None` if it is unknown.
+    fn cache_id(&self, path: &Path) -> Option<Vec<u8>>;
 }
 
 /// An open file. Positions and lengths are in bytes; calls from several threads may overlap.

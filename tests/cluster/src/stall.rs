@@ -52,8 +52,8 @@ struct StallFile {
 }
 
 impl<D: Disk> Disk for StallDisk<D> {
-    fn boot_id(&self) -> Option<Vec<u8>> {
-        self.inner.boot_id()
+    fn cache_id(&self, path: &Path) -> Option<Vec<u8>> {
+        self.inner.cache_id(path)
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {

@@ -320,7 +320,7 @@ impl FaultDisk {
 }
 
 impl Disk for FaultDisk {
-    fn boot_id(&self) -> Option<Vec<u8>> {
+    fn cache_id(&self, _: &Path) -> Option<Vec<u8>> {
         Some(self.state.lock().stats.power_losses.to_string().into())
     }
 

@@ -62,9 +62,8 @@ impl RealDisk {
 }
 
 impl Disk for RealDisk {
-    fn boot_id(&self) -> Option<Vec<u8>> {
-        let id = std::fs::read("/proc/sys/kernel/random/boot_id").ok()?;
-        Some(id.trim_ascii().to_vec()).filter(|id| !id.is_empty())
+    fn cache_id(&self, path: &Path) -> Option<Vec<u8>> {
+        super::cache_id::of(path).map(String::into_bytes)
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {

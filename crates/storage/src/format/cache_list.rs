@@ -11,8 +11,8 @@ const VERSION: u32 = 1;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CacheList {
-    /// The page cache that holds the entries; see [`crate::disk::Disk::boot_id`]. Empty if it is not to be trusted.
-    pub(crate) boot_id: Vec<u8>,
+    /// The page cache that holds the entries; see [`crate::disk::Disk::cache_id`]. Empty if it is not to be trusted.
+    pub(crate) cache_id: Vec<u8>,
     pub(crate) caching: BTreeSet<ReplicaId>,
     /// The replicas whose tail has been uncertain since an earlier restart of the host.
     pub(crate) uncertain: BTreeSet<ReplicaId>,
@@ -26,7 +26,7 @@ impl CacheList {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
-        body.blob(&self.boot_id);
+        body.blob(&self.cache_id);
         for replicas in [&self.caching, &self.uncertain] {
             body.u32(replicas.len() as u32);
             replicas.iter().for_each(|replica| body.u64(replica.0));
@@ -52,7 +52,7 @@ impl CacheList {
             return None;
         }
         let mut list = CacheList {
-            boot_id: reader.blob().ok()?.to_vec(),
+            cache_id: reader.blob().ok()?.to_vec(),
             ..CacheList::default()
         };
         for replicas in [&mut list.caching, &mut list.uncertain] {
@@ -82,7 +82,7 @@ mod tests {
             at_ms: 1_798_761_600_000,
         };
         let list = CacheList {
-            boot_id: b"5b1f3c0e-7a44-4d0b-9d55-0c6f2a8e91b7".to_vec(),
+            cache_id: b"5b1f3c0e-7a44-4d0b-9d55-0c6f2a8e91b7".to_vec(),
             caching: [ReplicaId(7), ReplicaId(9)].into(),
             uncertain: [ReplicaId(9)].into(),
             losses: [(ReplicaId(7), loss)].into(),

@@ -21,6 +21,8 @@ use crate::store::Store;
 
 const FILE: &str = "write-cache";
 const NEW_FILE: &str = "write-cache.new";
+/// An empty file, which shows that a write has failed since the list was written.
+const FAILURE_FILE: &str = "write-cache.failed";
 /// A longer file is damaged.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 /// The pause before an unfinished update is repeated.
@@ -44,15 +46,22 @@ impl StoredList {
                 let mut bytes = vec![0; file.len()?.min(FILE_BYTES_MAX) as usize];
                 file.read_at(0, &mut bytes).map(|_| bytes)
             });
-        match read {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                StoredList::Known(CacheList::default())
-            }
-            read => read
-                .ok()
-                .and_then(|bytes| CacheList::decode(&bytes))
-                .map_or(StoredList::Unknown, StoredList::Known),
+        let list = match read {
+            Err(error) if error.kind() == ErrorKind::NotFound => Some(CacheList::default()),
+            read => read.ok().and_then(|bytes| CacheList::decode(&bytes)),
+        };
+        let Some(mut list) = list else {
+            return StoredList::Unknown;
+        };
+        let failure = || {
+            shared
+                .disk
+                .open(&shared.dir.join(FAILURE_FILE), OpenMode::ReadOnly)
+        };
+        if !list.is_empty() && !failure().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            list.cache_id.clear();
         }
+        StoredList::Known(list)
     }
 
     /// Whether the replica may have acknowledged entries that the journal does not name.
@@ -71,15 +80,15 @@ impl Store {
         if matches!(&*stored, StoredList::Known(list) if list.is_empty()) {
             return;
         }
-        let boot_id = self.shared().disk.boot_id();
+        let cache_id = self.shared().disk.cache_id(&self.shared().dir);
         for log in self.logs() {
             let (replica, mut cache) = (log.spec.replica, log.cache.lock());
             let is_uncertain = match &*stored {
                 StoredList::Known(list) => {
                     cache.loss = list.losses.get(&replica).copied();
-                    let is_same_boot = boot_id.as_ref() == Some(&list.boot_id);
+                    let is_same_cache = cache_id.as_ref() == Some(&list.cache_id);
                     list.uncertain.contains(&replica)
-                        || list.caching.contains(&replica) && !is_same_boot
+                        || list.caching.contains(&replica) && !is_same_cache
                 }
                 StoredList::Unknown => true,
             };
@@ -127,8 +136,8 @@ impl Store {
             wanted.extend(is_wanted.then_some(log));
         }
         if !list.caching.is_empty() {
-            // Without a boot ID, every crash counts as a power loss.
-            list.boot_id = shared.disk.boot_id().unwrap_or_default();
+            // Without an ID, every crash counts as a power loss.
+            list.cache_id = shared.disk.cache_id(&shared.dir).unwrap_or_default();
         }
         if !matches!(&*stored, StoredList::Known(known) if *known == list) {
             *stored = StoredList::Unknown;
@@ -145,13 +154,18 @@ impl Store {
     }
 
     /// Makes the next start treat the page cache as lost, because the kernel drops pages whose write has failed.
+    ///
+    /// This needs no sync. If the new file is lost, or the file system no longer accepts one, it is mounted again
+    /// before the next start, which changes the cache's ID.
     pub(crate) fn distrust_page_cache(&self) {
-        if let StoredList::Known(list) = &mut *self.inner.cache_list.lock()
-            && !std::mem::take(&mut list.boot_id).is_empty()
-            && let Err(error) = replace(self.shared(), list)
+        let shared = self.shared();
+        if matches!(&*self.inner.cache_list.lock(), StoredList::Known(list) if list.caching.is_empty())
         {
-            tracing::warn!(%error, "could not record that cached writes may be lost");
+            return;
         }
+        let _ = shared
+            .disk
+            .open(&shared.dir.join(FAILURE_FILE), OpenMode::CreateNew);
     }
 }
 
@@ -162,6 +176,7 @@ fn replace(shared: &Shared, list: &CacheList) -> io::Result<()> {
         shared.dir.join(FILE),
         shared.dir.join(NEW_FILE),
     );
+    let failure = shared.dir.join(FAILURE_FILE);
     let remove = |path| match disk.remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed,
@@ -175,5 +190,6 @@ fn replace(shared: &Shared, list: &CacheList) -> io::Result<()> {
         file.sync()?;
         disk.rename(&new, &path)?;
     }
+    remove(&failure)?;
     disk.sync_dir(&shared.dir)
 }

@@ -210,7 +210,11 @@ pub(crate) fn open(
     // Keep these files in case the new checkpoint table is lost and replay starts from the previous
     // one.
     store.inner.checkpoints.lock().removed_segments = pending_deletion;
-    report.files_deleted = conclude(&store, ends_lost, dead)?;
+    report.files_deleted = conclude(&store, ends_lost, dead).inspect_err(|_| {
+        if store.shared().poisoned().is_some() {
+            store.distrust_page_cache();
+        }
+    })?;
     store.apply_cache_list();
     let logs = store.logs();
     for log in &logs {
