@@ -185,12 +185,16 @@ impl<O: Host> Replica<O> {
         };
         match check {
             SequenceCheck::Accept => {}
+            // librdkafka stops after a sequence error. A gap is accepted once the producer has insisted on it.
+            SequenceCheck::OutOfOrder { .. } if self.may_have_lost_batches(&header, origin) => {
+                if self.missing.earlier_may_arrive(&header, context.now.at) != Some(false) {
+                    return Err(self.early(&header));
+                }
+            }
             SequenceCheck::OutOfOrder { .. } | SequenceCheck::Unknown
                 if origin.is_pipelined() && self.may_be_early(&header, check, context) =>
             {
-                RarePath::EarlyBatch.reach();
-                let rejected_locally = self.missing.follows_rejected(&header);
-                return Err(Rejection::Early { rejected_locally });
+                return Err(self.early(&header));
             }
             SequenceCheck::Unknown if origin.outlasts_producer_state(&header) => {}
             SequenceCheck::Duplicate {
@@ -235,6 +239,27 @@ impl<O: Host> Replica<O> {
         Ok(acked)
     }
 
+    fn early(&self, header: &BatchHeader) -> Rejection {
+        RarePath::EarlyBatch.reach();
+        let rejected_locally = self.missing.follows_rejected(header);
+        Rejection::Early { rejected_locally }
+    }
+
+    fn has_written_in_term(&self, header: &BatchHeader) -> bool {
+        let last = self
+            .log()
+            .last_of_producer(header.producer_id, header.producer_epoch);
+        last.is_some_and(|index| index > self.last_index_at_election)
+    }
+
+    /// Whether a power loss may have taken the last batches of a Kafka producer after they were acknowledged.
+    fn may_have_lost_batches(&self, header: &BatchHeader, origin: WriteOrigin) -> bool {
+        origin == WriteOrigin::Pipelined
+            && !header.is_transactional()
+            && self.log().config().caches_writes
+            && !self.has_written_in_term(header)
+    }
+
     /// Whether earlier batches may still arrive after being rejected by this or another broker.
     fn may_be_early(
         &self,
@@ -252,11 +277,9 @@ impl<O: Host> Replica<O> {
             return may_arrive;
         }
         let log = self.log();
-        let last = log.last_of_producer(header.producer_id, header.producer_epoch);
-        let has_written = last.is_some_and(|index| index > self.last_index_at_election);
         // If the partition never had another replica, no other broker can have rejected a batch.
         let is_alone = log.membership().0 <= 1 && self.group.membership().members().len() == 1;
-        !has_written && !is_alone
+        !self.has_written_in_term(header) && !is_alone
     }
 
     pub(super) fn propose(
