@@ -44,6 +44,8 @@ pub enum WarningSubject {
     Stalls,
     /// Records that a power loss may have taken from topics with write caching.
     PossibleLoss,
+    /// Partitions with write caching that wait for all their replicas.
+    UncertainTails,
     /// A topic that allows larger batches than this broker accepts.
     BatchSize,
     /// Topics that should be compacted, but are not.

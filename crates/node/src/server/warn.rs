@@ -30,6 +30,7 @@ pub(super) fn update(replicas: &LocalReplicas, config: &BrokerConfig, lifecycle:
     warnings.update(WarningSubject::NoRoom, without_room(replicas));
     warnings.set(WarningSubject::Stalls, stalls);
     warnings.set(WarningSubject::PossibleLoss, possible_losses(replicas));
+    warnings.set(WarningSubject::UncertainTails, uncertain_tails(replicas));
     warnings.set(WarningSubject::Compaction, uncompacted(replicas));
     warnings.set(
         WarningSubject::AccessOff,
@@ -89,6 +90,27 @@ fn possible_losses(replicas: &LocalReplicas) -> Option<String> {
     (count > 0).then(|| format!(
         "after a power loss, acknowledged records may be missing in {count} partition(s) with write.caching: {}. This warning ends after a day",
         losses.join(", ")
+    ))
+}
+
+fn uncertain_tails(replicas: &LocalReplicas) -> Option<String> {
+    let (topology, logs) = (&replicas.topology, replicas.store.logs());
+    let uncertain = logs
+        .iter()
+        .filter(|log| log.uncertain_tail().is_some())
+        .map(|log| log.spec());
+    let mut waiting = uncertain.filter(|spec| {
+        topology
+            .leader_of(spec.topic, spec.partition as i32)
+            .is_none()
+    });
+    let first = waiting.next()?;
+    Some(format!(
+        "{} partition(s) with write.caching, such as {}/{}, have no leader because this broker may have lost cached writes. They can need all of their replicas. \
+         Start the missing brokers. If a broker or its disk is gone, preview `timberline partition force-recover --all --dry-run`, with --lost for brokers that are down",
+        1 + waiting.count(),
+        topology.topic_name(first.topic),
+        first.partition
     ))
 }
 
