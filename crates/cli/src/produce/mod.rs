@@ -22,7 +22,9 @@ use std::time::{Duration, Instant};
 use clap::{Args, ValueEnum};
 use clap_complete::ArgValueCandidates;
 use serde_json::json;
-use timberline_client::{Client, Codec, Position, Producer, ProducerOptions, TransactionOptions};
+use timberline_client::{
+    Admin, Client, Codec, Position, Producer, ProducerOptions, TransactionOptions,
+};
 use timberline_workload::{Pump, PumpOptions, Tally};
 use tokio::runtime::Handle;
 
@@ -204,6 +206,7 @@ pub(crate) async fn run(mut args: ProduceArgs) -> Result<(), Failure> {
         .linger(args.linger)
         .batch_bytes(args.batch)
         .delivery_timeout(args.timeout);
+    let (admin, written_topic) = (client.admin(), args.topic.clone());
     let (sink, producer) = sink(&client, &args, options).await?;
     let tally = sink.tally();
     let progress = progress(&args, source.len, Arc::clone(&tally));
@@ -256,6 +259,18 @@ pub(crate) async fn run(mut args: ProduceArgs) -> Result<(), Failure> {
     let rejected = match in_transactions {
         true => feeding.not_committed(&outcomes, is_line_input),
         false => feeding.rejected(&outcomes, is_line_input),
+    };
+    let may_be_outage = !in_transactions
+        && outcomes.acknowledged > 0
+        && outcomes
+            .failures
+            .iter()
+            .any(|failed| failed.error.outcome_unknown());
+    let rejected = match rejected {
+        Some(failure) if may_be_outage && caches_writes(&admin, &written_topic).await => Some(failure.also(
+            "But this topic has write.caching: if `timberline cluster health` reports a power loss, acknowledged records can be missing too, so resend from an earlier point.",
+        )),
+        other => other,
     };
     match (stopped, rejected) {
         (Some(failure), Some(rejected))
@@ -310,6 +325,13 @@ async fn sink(
     producer.prepare(&args.topic).await?;
     let pump = Pump::new(producer.clone(), Handle::current(), PumpOptions::default());
     Ok((Sink::Plain(Box::new(pump)), Some(producer)))
+}
+
+/// False if the cluster does not tell quickly.
+async fn caches_writes(admin: &Admin, topic: &str) -> bool {
+    let entries = tokio::time::timeout(Duration::from_secs(1), admin.describe_config(topic)).await;
+    let mut entries = entries.into_iter().flatten().flatten();
+    entries.any(|entry| entry.key == "write.caching" && entry.value == "true")
 }
 
 /// Validates `--partition` before reading input, and returns the partition count.
