@@ -58,8 +58,13 @@ pub(super) async fn run(context: &Context) {
     if let Some(balance) = plan.operation
         && let Some(topics) = outcome(admin, balance).await
     {
+        let replicas = topics
+            .iter()
+            .flat_map(|topic| &topic.partitions)
+            .flat_map(|partition| &partition.replicas);
+        let has_enough = replicas.count() >= context.brokers().count();
         assert!(
-            hosts(&topics) || context.has(Feature::FullDisks),
+            hosts(&topics) || !has_enough || context.has(Feature::FullDisks),
             "{topics:?}"
         );
     }
