@@ -22,3 +22,4 @@ mod tiering;
 mod transactions;
 mod trims;
 mod unclean_recovery;
+mod write_caching;

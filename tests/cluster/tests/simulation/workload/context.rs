@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use timberline_client::{
     Admin, Client, ClientOptions, ConfigChange, Error, NewTopic, Producer, ProducerOptions, Reason,
 };
@@ -34,6 +34,7 @@ pub(super) enum Feature {
     Moves,
     Kafka,
     KafkaTransactions,
+    WriteCaching,
     Overload,
     Crashes,
     LostDisk,
@@ -62,6 +63,7 @@ impl Feature {
             Moves,
             Kafka,
             KafkaTransactions,
+            WriteCaching,
         ];
         let faults = [
             Overload,
@@ -84,6 +86,10 @@ impl Feature {
             Err(_) => product.into_iter().filter(|_| rand::random()).collect(),
         };
         chosen.extend(faults.into_iter().filter(|_| rand::random()));
+        // On a fast disk, hardly a crash finds acknowledged records that are not yet synced.
+        if chosen.contains(&WriteCaching) && rand::random() {
+            chosen.push(SlowDisks);
+        }
         chosen
     }
 }
@@ -92,6 +98,8 @@ pub(super) struct Context {
     features: Vec<Feature>,
     /// The replication factor of the applications' topics.
     pub(super) replicas: usize,
+    /// The brokers whose crashes may be power losses. The first may also lose its disk.
+    pub(super) may_lose_power: Vec<i32>,
     pub(super) addresses: Vec<String>,
     pub(super) store: String,
     pub(super) client: Client,
@@ -112,7 +120,16 @@ impl Context {
         replicas: usize,
     ) -> &'static Context {
         let client = connect(&cluster.addresses(), None).await;
+        let mut may_lose_power = Vec::from_iter(cluster.members.keys().copied());
+        may_lose_power.shuffle(&mut rand::rng());
+        // A lost disk and a power loss elsewhere can leave a cached partition to the operator.
+        if features.contains(&Feature::WriteCaching)
+            && (features.contains(&Feature::LostDisk) || rand::random())
+        {
+            may_lose_power.truncate(replicas / 2);
+        }
         Box::leak(Box::new(Context {
+            may_lose_power,
             features,
             replicas,
             topic_ids: RefCell::default(),

@@ -46,14 +46,15 @@ pub(super) async fn run(context: &Context) {
 }
 
 /// Reads new records as they arrive, and sometimes seeks back or starts again.
-async fn follow(context: &Context, history: &History) {
+pub(super) async fn follow(context: &Context, history: &History) {
     while context.has_faults.get() {
         let client = connect(
             &context.addresses,
             Some(rack(rand::random_range(context.brokers()))),
         )
         .await;
-        let (mut consumer, mut position) = (consumer(&client, TOPIC, history.partition).await, 0);
+        let (mut consumer, mut position) =
+            (consumer(&client, history.topic, history.partition).await, 0);
         let goal = history.end() + rand::random_range(20..200);
         retry("a consumer gets new records", async || {
             while position < goal
@@ -64,7 +65,7 @@ async fn follow(context: &Context, history: &History) {
                 if context.has_faults.get() && rand::random_ratio(1, 10) {
                     position = rand::random_range((position - 8).max(0)..=position);
                     consumer
-                        .seek(TOPIC, history.partition, Position::Offset(position))
+                        .seek(history.topic, history.partition, Position::Offset(position))
                         .await
                         .unwrap();
                 }

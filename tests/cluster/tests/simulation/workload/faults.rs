@@ -29,10 +29,12 @@ pub(super) async fn run(context: &Context, cluster: &mut Cluster) {
     // The guarantees hold while a majority of the clocks is right.
     let wrong_clock = [pick(&hosts)];
     // The guarantees hold while only one replica has lost data.
-    let victim = context.has(Feature::LostDisk).then(|| pick(&hosts));
+    let victim = context
+        .has(Feature::LostDisk)
+        .then(|| context.may_lose_power[0]);
     tokio::join!(
         join_all(cluster.members.values_mut().map(|member| {
-            let loses_data = victim == Some(member.host());
+            let loses_data = victim == Some(member.id);
             crash(context, member, loses_data)
         })),
         partition(context, &hosts),
@@ -113,7 +115,9 @@ async fn crash(context: &Context, member: &mut Member, mut loses_data: bool) {
     };
     while (context.has(Feature::Crashes) || loses_data) && is_due().await {
         assert_eq!(member.broker().given_up(), None);
-        let how = pick(&["stop", "kill", "power loss", "power loss"]);
+        let may_lose_power = context.may_lose_power.contains(&member.id);
+        let worst = if may_lose_power { "power loss" } else { "kill" };
+        let how = pick(&["stop", "kill", worst, worst]);
         tracing::info!(broker = member.id, how, "fault");
         if how == "stop" {
             member.stop().await;
@@ -137,9 +141,9 @@ async fn crash(context: &Context, member: &mut Member, mut loses_data: bool) {
             retry("a broker starts", async || {
                 // An interrupted or failed start must have ended.
                 next_step().await;
-                match how {
-                    "kill" => member.disk.kill(),
-                    _ => member.disk.power_loss(),
+                match how != "kill" && may_lose_power {
+                    true => member.disk.power_loss(),
+                    false => member.disk.kill(),
                 }
                 member
                     .start()

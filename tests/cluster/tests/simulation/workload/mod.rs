@@ -3,6 +3,7 @@
 //! Each application checks its guarantees while it runs. When the faults have ended, it checks that it makes
 //! progress, and that the stored records agree with the responses that it got.
 
+mod caching;
 mod compaction;
 mod context;
 mod delays;
@@ -89,6 +90,7 @@ pub(crate) async fn run() {
         (Feature::Queues, queues::run(context).boxed_local()),
         (Feature::Delays, delays::run(context).boxed_local()),
         (Feature::Restores, restores::run(context).boxed_local()),
+        (Feature::WriteCaching, caching::run(context).boxed_local()),
         (Feature::Kafka, kafka::records::run(context).boxed_local()),
         (
             Feature::KafkaTransactions,
