@@ -6,7 +6,7 @@ use prost::Message;
 use prost::encoding::encoded_len_varint;
 
 use crate::internal::{self as pb, outgoing_peer_message, raft_message};
-use crate::pieces::gathered::Gathered;
+use crate::pieces::gathered::{Gathered, ZERO_COPY_BYTES_MIN};
 use crate::v1::{
     FetchRequest, FetchResponse, ProduceRequest, ProduceResponse, fetch_response, produce_request,
 };
@@ -65,13 +65,19 @@ impl Pieces for pb::OutgoingPeerMessage {
     fn gather(self, into: &mut Gathered) {
         const HELLO: u32 = 1;
         const BATCH: u32 = 2;
+        /// Enough for the batch's tag and length, and for the checksum.
+        const FRAMING_BYTES: usize = 16;
         let checksum = match self.message {
             Some(outgoing_peer_message::Message::Hello(hello)) => {
                 into.begin(HELLO, hello.encoded_len());
                 into.checksum_of(|into| into.message(&hello))
             }
             Some(outgoing_peer_message::Message::Batch(batch)) => {
-                into.begin(BATCH, batch.encoded_len());
+                let len = batch.encoded_len();
+                // A buffer that grows would copy the earlier payloads again.
+                into.small
+                    .reserve(len - shared_bytes(&batch) + FRAMING_BYTES);
+                into.begin(BATCH, len);
                 into.checksum_of(|into| peer_batch(batch, into))
             }
             None => 0,
@@ -81,6 +87,19 @@ impl Pieces for pb::OutgoingPeerMessage {
             checksum: self.checksum.and(Some(checksum)),
         });
     }
+}
+
+/// The size of the payloads that are sent without a copy.
+fn shared_bytes(batch: &pb::PeerBatch) -> usize {
+    let frames = batch
+        .messages
+        .iter()
+        .flat_map(|message| match &message.body {
+            Some(raft_message::Body::Append(append)) => &append.frames[..],
+            _ => &[],
+        });
+    let lens = frames.map(|frame| frame.payload.len());
+    lens.filter(|len| *len >= ZERO_COPY_BYTES_MIN).sum()
 }
 
 fn peer_batch(mut batch: pb::PeerBatch, into: &mut Gathered) {
