@@ -34,7 +34,7 @@ const KERNEL_READ_AHEAD_BYTES: u64 = 8 << 20;
 /// Shorter pauses are added up, because a thread cannot sleep that precisely.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
-/// Work that nothing waits for leaves this many sync intervals between its requests.
+/// Work that nothing waits for leaves this many sync intervals, or milliseconds, between its requests.
 const DEFERRED_INTERVALS: u32 = 5;
 
 /// The budget of a thread's background work, and the pause after each of its reads.
@@ -95,7 +95,7 @@ impl IoBudget {
 
     /// The time between the requests of work that nothing waits for, while the store is busy.
     pub(crate) fn deferred_pause(&self) -> Duration {
-        (DEFERRED_INTERVALS * self.sync_interval).min(PAUSE_MAX)
+        (DEFERRED_INTERVALS * self.sync_interval.max(PAUSE_MIN)).min(PAUSE_MAX)
     }
 
     fn run_with<T>(self: &Arc<Self>, pause: Duration, work: impl FnOnce() -> T) -> T {

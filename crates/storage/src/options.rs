@@ -38,8 +38,8 @@ pub struct StoreOptions {
     /// A follower that lacks no more than this many bytes of sealed segments gets entries.
     pub snapshot_bytes_min: u64,
     /// Minimum interval between group commits under concurrent load, so that records share syncs
-    /// and wakeups. A single record is not delayed. Group commits that take over half as long
-    /// overlap instead.
+    /// and wakeups. A single record is not delayed. Group commits that take over half as long,
+    /// and over 0.5 ms, overlap instead.
     pub group_commit_interval: Duration,
     /// While unsynced entries hold more memory than this, none is acknowledged from the page cache.
     pub cached_bytes_max: u64,
@@ -99,7 +99,7 @@ impl Default for StoreOptions {
             descriptors_below: usize::MAX,
             pinned_bytes_max: u64::MAX,
             snapshot_bytes_min: 64 << 20,
-            group_commit_interval: Duration::from_millis(1),
+            group_commit_interval: Duration::ZERO,
             cached_bytes_max: 32 << 20,
             sync_threads: 8,
             compaction_threads: 1,

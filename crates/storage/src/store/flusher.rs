@@ -28,6 +28,8 @@ const BUSY_RECORDS_MIN: usize = 4;
 /// Overlapping group commits divide a round trip evenly. They are further apart by this multiple of
 /// the time that they wait in the disk's queue, which keeps them within its IOPS.
 const DELAY_FACTOR: u32 = 2;
+/// On a faster disk, overlapping group commits cost more wake-ups than they save time.
+const OVERLAP_ROUND_TRIP_MIN: Duration = Duration::from_micros(500);
 
 /// What the flusher threads share.
 pub(super) struct Flusher {
@@ -109,7 +111,7 @@ impl Flusher {
             let (fastest, delay) = self.store.shared().budget.latency();
             let spacing = fastest.max(interval) / IN_FLIGHT_MAX as u32 + DELAY_FACTOR * delay;
             let is_grouping = commit.mode == JournalMode::Grouping;
-            let overlaps = fastest > interval / 2 && !is_grouping;
+            let overlaps = fastest > OVERLAP_ROUND_TRIP_MIN.max(interval / 2) && !is_grouping;
             schedule.overlap_at = overlaps.then_some(started + spacing);
             if overlaps {
                 held = None;

@@ -284,8 +284,9 @@ sections! {
         open_files_max: usize = 8000, 16 => 60_000;
         /// Minimum interval between journal syncs under concurrent writes. Adds up to this much
         /// latency and saves CPU time. A record that arrives alone does not wait. 0ms: sync as
-        /// often as the disk allows. Syncs that take over half of the interval overlap instead.
-        sync_interval: Span = Span(1), Span(0) => Span(SECOND);
+        /// soon as the last sync has ended. Syncs overlap instead if they take over half of the
+        /// interval, and over 0.5 ms.
+        sync_interval: Span = Span(0), Span(0) => Span(SECOND);
         /// Number of threads that sync segments directly, in parallel.
         sync_threads: usize = 8, 1 => 256;
         /// How much of the newest data a follower keeps in the page cache for a segment without
