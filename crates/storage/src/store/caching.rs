@@ -64,6 +64,25 @@ impl StoredList {
         StoredList::Known(list)
     }
 
+    /// Treats the page cache as lost, now and at the next start.
+    ///
+    /// This needs no sync. If the new file is lost, or the file system no longer accepts one, it is mounted again
+    /// before the next start, which changes the cache's ID.
+    pub(crate) fn distrust(&mut self, shared: &Shared) -> io::Result<()> {
+        match self {
+            StoredList::Known(list) if list.caching.is_empty() => return Ok(()),
+            StoredList::Known(list) => list.cache_id.clear(),
+            StoredList::Unknown => {}
+        }
+        match shared
+            .disk
+            .open(&shared.dir.join(FAILURE_FILE), OpenMode::CreateNew)
+        {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     /// Whether the replica may have acknowledged entries that the journal does not name.
     pub(crate) fn was_caching(&self, replica: ReplicaId) -> bool {
         match self {
@@ -153,19 +172,9 @@ impl Store {
         is_final
     }
 
-    /// Makes the next start treat the page cache as lost, because the kernel drops pages whose write has failed.
-    ///
-    /// This needs no sync. If the new file is lost, or the file system no longer accepts one, it is mounted again
-    /// before the next start, which changes the cache's ID.
+    /// Call this after a failed write, whose pages the kernel drops.
     pub(crate) fn distrust_page_cache(&self) {
-        let shared = self.shared();
-        if matches!(&*self.inner.cache_list.lock(), StoredList::Known(list) if list.caching.is_empty())
-        {
-            return;
-        }
-        let _ = shared
-            .disk
-            .open(&shared.dir.join(FAILURE_FILE), OpenMode::CreateNew);
+        let _ = self.inner.cache_list.lock().distrust(self.shared());
     }
 }
 

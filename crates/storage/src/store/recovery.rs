@@ -187,14 +187,14 @@ pub(crate) fn open(
         .iter()
         .filter(|(c, _)| !c.closing)
         .count() as u64;
-    let cache_list = StoredList::read(&shared);
+    let mut cache_list = StoredList::read(&shared);
     if matches!(cache_list, StoredList::Unknown) {
         report.damage.push(
             "the file write-cache is damaged; any replica may have lost cached writes".into(),
         );
     }
     if !shared.has_bug(Bug::DiscardCached) {
-        replay.keep_cached_frames(|replica| cache_list.was_caching(replica))?;
+        replay.keep_cached_frames(&mut cache_list)?;
     }
     let recovered = replay.finish(ends_lost, &mut report)?;
     let (dead, pending_deletion) = (recovered.dead, recovered.pending_deletion);

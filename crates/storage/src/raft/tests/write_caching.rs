@@ -178,3 +178,21 @@ fn a_damaged_list_or_a_failed_sync_makes_tails_uncertain() {
         assert_eq!(synced.uncertain_tail().is_some(), is_damaged);
     }
 }
+
+#[test]
+fn unreadable_cached_entries_end_the_log_and_make_its_tail_uncertain() {
+    let disk = FaultDisk::new(6);
+    let (store, log, synced) = start(&disk);
+    (0..3).for_each(|_| _ = append(&log, 20_000));
+    let segment = log.segments.read()[0].path.clone();
+    drop((store, log, synced));
+    disk.kill();
+    disk.bad_sector(&segment, 30_000 / 512).unwrap();
+    for _ in 0..2 {
+        let (store, log, synced) = reopen(&disk);
+        assert_eq!(log.last_index(), 2);
+        assert!(log.uncertain_tail().is_some());
+        drop((store, log, synced));
+        disk.kill();
+    }
+}
