@@ -7,7 +7,7 @@ use bytes::Bytes;
 use timberline_record::Batch;
 use timberline_storage::{
     Appended, ColdRead, Decision, Durability, EntryKind, Error, FramesOutcome, HardState, Install,
-    MARKER_LEN_MAX, Marker, RaftLog, TierPointer, TierUpdate,
+    MARKER_LEN_MAX, Marker, PossibleLoss, RaftLog, TierPointer, TierUpdate,
 };
 
 use crate::message::{Frame, SnapshotMark};
@@ -170,6 +170,10 @@ pub trait LogStore: Send {
     fn confirm_tail(&self);
     /// See [`RaftLog::record_possible_loss`].
     fn record_possible_loss(&self, now_ms: i64) -> i64;
+    /// See [`RaftLog::add_possible_loss`].
+    fn add_possible_loss(&self, loss: PossibleLoss);
+    /// See [`RaftLog::possible_loss`].
+    fn possible_loss(&self, now_ms: i64) -> Option<PossibleLoss>;
 }
 
 impl Staged for Install {
@@ -200,6 +204,14 @@ impl LogStore for Arc<RaftLog> {
 
     fn record_possible_loss(&self, now_ms: i64) -> i64 {
         RaftLog::record_possible_loss(self, now_ms)
+    }
+
+    fn add_possible_loss(&self, loss: PossibleLoss) {
+        RaftLog::add_possible_loss(self, loss);
+    }
+
+    fn possible_loss(&self, now_ms: i64) -> Option<PossibleLoss> {
+        RaftLog::possible_loss(self, now_ms)
     }
 
     fn first_index(&self) -> u64 {

@@ -2,7 +2,7 @@
 //! decodes bytes from a peer.
 
 use bytes::Bytes;
-use timberline_storage::FrameHeader;
+use timberline_storage::{FrameHeader, PossibleLoss};
 
 /// A replica's Raft ID, unique in the cluster and never reused. 0 means none.
 pub type NodeId = u64;
@@ -66,6 +66,8 @@ pub enum Body {
         /// A number that differs after each restart of the sender.
         restart: u64,
     },
+    /// From the leader, so that the report of a loss outlasts its replica.
+    PossibleLoss(PossibleLoss),
     /// The response to [`Body::LogEndQuery`].
     LogEnd {
         /// The number in the query.

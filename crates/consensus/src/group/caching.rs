@@ -11,7 +11,7 @@
 //! **Invariants.** Raft's commit never depends on the page cache. A leader is elected by voters of which one
 //! certainly has each acknowledged entry, or else by all voters, and then it records a possible loss.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
@@ -29,6 +29,8 @@ pub(super) struct Caching {
     cached: BTreeMap<NodeId, (u64, u64)>,
     /// Leader only: the [`Body::LogEndQuery`]s to answer in this iteration.
     queries: BTreeMap<NodeId, u64>,
+    /// Leader only: the followers that have been told of the log's possible loss.
+    informed: BTreeSet<NodeId>,
     /// Candidate only: the votes granted in this round, by voter.
     votes: BTreeMap<NodeId, Vote>,
     /// The term that this replica has won only because all voters agreed.
@@ -110,6 +112,10 @@ impl<S: LogStore> Group<S> {
             Body::Cached { index } => self.on_cached(from, term, index),
             Body::LogEndQuery { restart } => self.on_log_end_query(from, term, restart),
             Body::LogEnd { restart, index } => self.on_log_end(term, restart, index),
+            Body::PossibleLoss(loss) if self.leader() == Some(from) => {
+                self.log().add_possible_loss(loss)
+            }
+            Body::PossibleLoss(_) => {}
             _ => return false,
         }
         true
@@ -212,6 +218,7 @@ impl<S: LogStore> Group<S> {
         let queries = std::mem::take(&mut self.caching.queries);
         if !self.is_leader() {
             self.caching.cached.clear();
+            self.caching.informed.clear();
             let complete = self.committed.min(self.raw.raft.raft_log.persisted);
             if self
                 .caching
@@ -236,6 +243,25 @@ impl<S: LogStore> Group<S> {
         }
         if is_uncertain {
             self.log().confirm_tail();
+        }
+        self.share_possible_loss(now_ms, out);
+    }
+
+    /// Tells each follower once, when it has acknowledged entries in this term.
+    fn share_possible_loss(&mut self, now_ms: i64, out: &mut Output) {
+        let Some(loss) = self.log().possible_loss(now_ms) else {
+            return;
+        };
+        for Member { node, .. } in self.membership.members() {
+            let follows = self
+                .raw
+                .raft
+                .prs()
+                .get(node)
+                .is_some_and(|progress| progress.matched > 0);
+            if follows && node != self.options.node && self.caching.informed.insert(node) {
+                self.send_in_term(node, Body::PossibleLoss(loss), out);
+            }
         }
     }
 

@@ -269,7 +269,10 @@ impl<S: LogStore> Group<S> {
                     "snapshots must be transferred separately",
                 ));
             }
-            Body::Cached { .. } | Body::LogEndQuery { .. } | Body::LogEnd { .. } => {
+            Body::Cached { .. }
+            | Body::LogEndQuery { .. }
+            | Body::LogEnd { .. }
+            | Body::PossibleLoss(_) => {
                 return Err(Dropped::Malformed("not a Raft message"));
             }
         }

@@ -195,6 +195,12 @@ impl LogStore for MemLog {
         self.disk().uncertain_tail = None;
     }
 
+    fn add_possible_loss(&self, _: timberline_storage::PossibleLoss) {}
+
+    fn possible_loss(&self, _: i64) -> Option<timberline_storage::PossibleLoss> {
+        None
+    }
+
     fn record_possible_loss(&self, _: i64) -> i64 {
         let mut disk = self.disk();
         disk.losses += 1;

@@ -9,7 +9,7 @@ use timberline_consensus::{
 };
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, raft_message::Body as Wire};
-use timberline_storage::{FRAME_HEADER_LEN, FrameHeader};
+use timberline_storage::{FRAME_HEADER_LEN, FrameHeader, PossibleLoss};
 
 use super::limits::{
     BATCH_FRAMES, BATCH_LEADERSHIPS, BATCH_MESSAGES, PEER_CONNECTIONS_MAX, SHARDS_MAX,
@@ -70,6 +70,9 @@ pub(crate) fn message_to_wire(envelope: Envelope) -> Option<pb::RaftMessage> {
         Body::Heartbeat { .. } | Body::HeartbeatReply { .. } => return None,
         Body::TimeoutNow => Wire::TimeoutNow(pb::TimeoutNow {}),
         Body::Cached { index } => Wire::Cached(index),
+        Body::PossibleLoss(PossibleLoss { offset, at_ms }) => {
+            Wire::PossibleLoss(pb::PossibleLoss { offset, at_ms })
+        }
         Body::LogEndQuery { restart } => Wire::LogEndQuery(restart),
         Body::LogEnd { restart, index } => Wire::LogEnd(pb::LogEnd { restart, index }),
         Body::Snapshot(mark) => Wire::Snapshot(pb::SnapshotMark {
@@ -287,6 +290,9 @@ pub(super) fn from_wire(message: pb::RaftMessage) -> Result<Envelope, ApiError> 
         }),
         Wire::TimeoutNow(_) => Body::TimeoutNow,
         Wire::Cached(index) => Body::Cached { index },
+        Wire::PossibleLoss(pb::PossibleLoss { offset, at_ms }) => {
+            Body::PossibleLoss(PossibleLoss { offset, at_ms })
+        }
         Wire::LogEndQuery(restart) => Body::LogEndQuery { restart },
         Wire::LogEnd(pb::LogEnd { restart, index }) => Body::LogEnd { restart, index },
         Wire::Snapshot(mark) => Body::Snapshot(SnapshotMark {

@@ -85,6 +85,9 @@ fn body() -> impl Strategy<Value = Body> {
             .prop_map(|(commit, quiesced)| Body::HeartbeatReply { commit, quiesced }),
         Just(Body::TimeoutNow),
         any::<u64>().prop_map(|index| Body::Cached { index }),
+        any::<(i64, i64)>().prop_map(|(offset, at_ms)| Body::PossibleLoss(
+            timberline_storage::PossibleLoss { offset, at_ms }
+        )),
         any::<u64>().prop_map(|restart| Body::LogEndQuery { restart }),
         any::<(u64, u64)>().prop_map(|(restart, index)| Body::LogEnd { restart, index }),
         (any::<u64>(), any::<u64>(), vec(any::<u8>(), 0..40)).prop_map(|(index, term, bytes)| {

@@ -76,16 +76,18 @@ fn possible_losses(replicas: &LocalReplicas) -> Option<String> {
     let (now_ms, logs) = (replicas.clock.now_ms(), replicas.store.logs());
     let losses = logs.iter().filter_map(|log| {
         let (loss, spec) = (log.possible_loss(now_ms)?, log.spec());
+        // All replicas know of the loss.
+        let leader = replicas
+            .topology
+            .leader_of(spec.topic, spec.partition as i32);
+        let reports = leader.is_none_or(|(_, broker)| broker == replicas.topology.me());
         let topic = replicas.topology.topic_name(spec.topic);
-        Some(format!(
-            "{topic}/{} from offset {}",
-            spec.partition, loss.offset
-        ))
+        reports.then(|| format!("{topic}/{} from offset {}", spec.partition, loss.offset))
     });
     let mut losses = Vec::from_iter(losses);
     let count = losses.len();
     if count > LISTED_MAX {
-        losses.splice(LISTED_MAX.., ["and more in this broker's log".to_owned()]);
+        losses.splice(LISTED_MAX.., ["and more in the brokers' logs".to_owned()]);
     }
     (count > 0).then(|| format!(
         "after a power loss, acknowledged records may be missing in {count} partition(s) with write.caching: {}. This warning ends after a day",

@@ -1811,7 +1811,7 @@ pub struct RaftMessage {
     pub term: u64,
     #[prost(
         oneof = "raft_message::Body",
-        tags = "5, 6, 7, 8, 9, 10, 13, 14, 15, 16, 17"
+        tags = "5, 6, 7, 8, 9, 10, 13, 14, 15, 16, 17, 18"
     )]
     pub body: ::core::option::Option<raft_message::Body>,
 }
@@ -1835,7 +1835,7 @@ pub mod raft_message {
         TimeoutNow(super::TimeoutNow),
         #[prost(message, tag = "14")]
         Snapshot(super::SnapshotMark),
-        /// These three are for write caching, and require feature level 19.
+        /// These four are for write caching, and require feature level 19.
         /// The last matching index that the sender has written, but possibly not synced.
         #[prost(uint64, tag = "15")]
         Cached(u64),
@@ -1844,6 +1844,8 @@ pub mod raft_message {
         LogEndQuery(u64),
         #[prost(message, tag = "17")]
         LogEnd(super::LogEnd),
+        #[prost(message, tag = "18")]
+        PossibleLoss(super::PossibleLoss),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1870,6 +1872,14 @@ pub struct VoteReply {
     /// The voter may lack entries that it has acknowledged from the page cache.
     #[prost(bool, tag = "4")]
     pub has_uncertain_tail: bool,
+}
+/// Acknowledged records from this offset may have been missing since an election at this time.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PossibleLoss {
+    #[prost(int64, tag = "1")]
+    pub offset: i64,
+    #[prost(int64, tag = "2")]
+    pub at_ms: i64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogEnd {

@@ -71,15 +71,21 @@ impl RaftLog {
     /// Records that acknowledged records after the end of the log may be lost. Returns that offset.
     pub fn record_possible_loss(&self, now_ms: i64) -> i64 {
         let end = self.segments.end_offset();
-        let offset = self
-            .possible_loss(now_ms)
-            .map_or(end, |earlier| earlier.offset.min(end));
-        self.cache.lock().loss = Some(PossibleLoss {
-            offset,
+        self.add_possible_loss(PossibleLoss {
+            offset: end,
             at_ms: now_ms,
         });
-        self.scheduler.want_cache_list();
         end
+    }
+
+    /// Records a possible loss of this partition. Of several within a day, the lowest offset counts.
+    pub fn add_possible_loss(&self, loss: PossibleLoss) {
+        let known = self.possible_loss(loss.at_ms).unwrap_or(loss);
+        self.cache.lock().loss = Some(PossibleLoss {
+            offset: known.offset.min(loss.offset),
+            at_ms: known.at_ms.max(loss.at_ms),
+        });
+        self.scheduler.want_cache_list();
     }
 
     /// The possible loss that this replica has recorded within the last day.

@@ -169,6 +169,36 @@ async fn after_a_power_loss_of_all_brokers_health_names_the_offset() {
 }
 
 #[apply(scenario!)]
+async fn the_report_of_a_loss_follows_a_moved_replica() {
+    let mut cluster = Cluster::start_for_failover(3).await;
+    let topic = NewTopic::new("cached", 1).config("write.caching", "true");
+    connect(&cluster)
+        .await
+        .admin()
+        .create_topic(topic.replication_factor(1))
+        .await
+        .unwrap();
+    write(&cluster, "cached", "first").await;
+    sleep(Duration::from_secs(1)).await;
+    let old = cluster.preferred_leader("cached", 0).await;
+    crash(&mut cluster, &[old]).await;
+    cluster.start_all().await;
+    write(&cluster, "cached", "second").await;
+    let (admin, new) = (connect(&cluster).await.admin(), old % 3 + 1);
+    admin
+        .move_partition("cached", 0, &[new], false)
+        .await
+        .unwrap();
+    let warnings = caching_warnings(&cluster).await;
+    let moved = cluster.at(new).partition_view("cached", 0).await.unwrap();
+    assert_eq!(moved.leader_id, Some(new));
+    assert!(
+        matches!(&warnings[..], [only] if only.contains("cached/0 from offset 1.")),
+        "{warnings:?}"
+    );
+}
+
+#[apply(scenario!)]
 async fn continuing_without_a_voter_after_a_power_loss_is_the_operators_decision() {
     let mut cluster = start(3).await;
     write(&cluster, "cached", "second").await;
