@@ -157,7 +157,7 @@ fn nothing_is_acknowledged_early_while_the_disk_is_behind_or_the_list_cannot_be_
 
     while store.held_bytes() <= store.shared().options.cached_bytes_max {
         assert!(log.cached_index().is_some());
-        append(&other, 1 << 20);
+        append(&other, 100_000);
     }
     assert_eq!(log.cached_index(), None);
 }
