@@ -19,6 +19,7 @@ const TRIM_TIMEOUT: Duration = Duration::from_secs(120);
 /// For a trim that may be unable to free enough.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 const FILLER_BYTES: usize = 250_000;
+const RECORDS_PER_SEGMENT: i64 = 4;
 
 /// Sets each disk's capacity. It is set twice, because a crash may be copying a disk.
 async fn resize_disks(context: &Context, capacity: impl Fn(&FaultDisk) -> Option<u64>) {
@@ -79,12 +80,37 @@ pub(super) async fn fill_disks(context: &Context) {
     match context.has(Feature::LostDisk) {
         // The only other replica may lack the records, and so have nothing to delete.
         true => drop(timeout(ATTEMPT_TIMEOUT, freed).await),
-        false => timeout(TRIM_TIMEOUT, freed)
-            .await
-            .expect("a full cluster is trimmed, and deleted records leave the disks"),
+        false => {
+            let either = async {
+                tokio::select! {
+                    biased;
+                    () = freed => {}
+                    () = delete_if_no_segment_is_committed(context) => {}
+                }
+            };
+            timeout(TRIM_TIMEOUT, either)
+                .await
+                .expect("a full cluster is trimmed, and deleted records leave the disks");
+        }
     }
     tracing::info!(fault = ?Feature::FullDisks, "a fault ends");
     resize_disks(context, |_| None).await;
+}
+
+/// After a crash of all replicas, a leader knows only the commit position of their last checkpoints.
+/// If that is in the first segment and no majority has room, only deleting the topic frees space.
+async fn delete_if_no_segment_is_committed(context: &Context) {
+    tokio::time::sleep(TRIM_TIMEOUT / 2).await;
+    let described = retry("a topic is described", async || {
+        context.admin.describe_topic("filler").await
+    })
+    .await;
+    if described.partitions[0].high_watermark > RECORDS_PER_SEGMENT {
+        return std::future::pending().await;
+    }
+    let deleted = context.admin.delete_topic("filler", false).await;
+    deleted.expect("a topic is deleted from full disks");
+    context.await_size_on_disk("filler", 0).await;
 }
 
 /// Whether or not a trim is committed, it must keep the records from its offset on.
