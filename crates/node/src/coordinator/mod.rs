@@ -111,12 +111,12 @@ impl<M: StateMachine> Driver<M> {
     }
 
     pub(crate) fn now(&self) -> Now {
-        now(&self.host)
+        now_in(&self.host, &self.partition)
     }
 
     /// Applies an input. [`Driver::advance`] returns its effects.
     pub(crate) fn input(&mut self, input: M::Input) {
-        self.runner.input(now(&self.host), input);
+        self.runner.input(self.now(), input);
     }
 
     /// Fires due timers, appends the next batch and returns the released effects.
@@ -124,7 +124,7 @@ impl<M: StateMachine> Driver<M> {
     /// # Errors
     /// The reason the state machine must stop.
     pub(crate) fn advance(&mut self) -> Result<Vec<M::Effect>, &'static str> {
-        self.runner.tick(now(&self.host));
+        self.runner.tick(self.now());
         if self.in_flight.is_none()
             && let Some(batch) = self.runner.next_batch()
         {
@@ -251,6 +251,16 @@ async fn await_term_commit<T>(
             return true;
         }
         let _ = tokio::time::timeout(POLL_INTERVAL, signal.wait()).await;
+    }
+}
+
+/// The time for the state machine of a log. Like append times, it does not follow a slow clock
+/// backwards, because another broker would expire what was stamped with that.
+fn now_in(host: &Host, partition: &Partition) -> Now {
+    let (now, last_ms) = (now(host), partition.log.last_append_time_ms());
+    Now {
+        wall_ms: host.replicas.clock.append_time_ms(now.wall_ms, last_ms),
+        ..now
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use timberline_proto::error::{ApiError, Reason};
-use timberline_state::machine::{Runner, StateMachine};
+use timberline_state::machine::{Now, Runner, StateMachine};
 use tokio::sync::mpsc;
 
 use super::replay::{Replay, Unreadable, replay};
@@ -58,6 +58,7 @@ pub(crate) trait Service: Sized + Send + 'static {
         partition: i32,
         replay: Self::Replay,
         handle: Handle<Self::Machine>,
+        now: Now,
     ) -> (Self, Runner<Self::Machine>);
 
     /// Whether any client has a timeout running.
@@ -104,7 +105,8 @@ pub(super) async fn run<S: Service>(shared: Weak<S::Shared>, partition: Arc<Part
         return;
     }
     let (handle, requests) = Handle::new(term);
-    let (service, runner) = S::start(&shared, number, replayed, handle.clone());
+    let now = super::now_in(host, &partition);
+    let (service, runner) = S::start(&shared, number, replayed, handle.clone(), now);
     let entered = running.register(number, &handle);
     let took = started.elapsed();
     tracing::info!(

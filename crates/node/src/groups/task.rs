@@ -8,13 +8,13 @@ use timberline_state::groups::core::api::{Effect, GroupResponse, Input, Message}
 use timberline_state::groups::core::{Groups, Replay};
 use timberline_state::groups::topic::PARTITIONS;
 use timberline_state::groups::topics::Topics;
-use timberline_state::machine::Runner;
+use timberline_state::machine::{Now, Runner};
 use tokio::sync::oneshot;
 
 use super::log::GroupReplay;
 use super::{Envelope, GROUPS_TOPIC, GroupCoordinators, Handle, LinkSender, Reply};
 use crate::base::metrics::Metrics;
-use crate::coordinator::{Driver, Host, Running, Service, StateMachineTopic, now};
+use crate::coordinator::{Driver, Host, Running, Service, StateMachineTopic};
 
 /// How often committed offsets are sampled for `group explain`, and the limits per coordinator.
 const SAMPLE_INTERVAL_MS: u64 = 2000;
@@ -109,11 +109,12 @@ impl Service for GroupService {
         partition: i32,
         replay: GroupReplay,
         _: Handle,
+        now: Now,
     ) -> (GroupService, Runner<Groups>) {
         let is_inconsistent =
             log_inconsistencies(&shared.host.replicas.metrics, partition, &replay.state);
         let topics = shared.host.topics();
-        let groups = replay.state.finish(now(&shared.host), Arc::clone(&topics));
+        let groups = replay.state.finish(now, Arc::clone(&topics));
         shared.set_damaged(partition, groups.damaged());
         let mut runner = Runner::new(groups, replay.bytes, replay.snapshot_bytes);
         if is_inconsistent || replay.is_restored {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use timberline_proto::internal as pb;
-use timberline_state::machine::{Runner, StateMachine};
+use timberline_state::machine::{Now, Runner, StateMachine};
 use timberline_state::metadata::plan::QUEUE_OPERATIONS_LEVEL;
 use timberline_state::queues::coordinator::{Call, Effect, Input, ShareGroups};
 use tokio::sync::oneshot;
@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::coordinators::{MemoryUse, QUEUES_TOPIC, QueueCoordinators};
 use crate::coordinator::renewed_ids;
 use crate::coordinator::{
-    Driver, Envelope, Handle, Host, Replay, Running, Service, StateMachineTopic, now,
+    Driver, Envelope, Handle, Host, Replay, Running, Service, StateMachineTopic,
 };
 
 /// Interval between searches for deleted topics.
@@ -115,9 +115,10 @@ impl Service for QueueService {
         partition: i32,
         replay: QueueReplay,
         handle: Handle<ShareGroups>,
+        now: Now,
     ) -> (QueueService, Runner<ShareGroups>) {
         let mut state = replay.state;
-        state.reset_timeouts(now(&shared.host));
+        state.reset_timeouts(now);
         let mut snapshot_bytes = 0;
         state.snapshot(&mut |record| snapshot_bytes += record.len() as u64);
         let since_snapshot = replay.bytes.saturating_sub(snapshot_bytes);

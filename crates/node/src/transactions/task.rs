@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use timberline_state::machine::{Runner, StateMachine};
+use timberline_state::machine::{Now, Runner, StateMachine};
 use timberline_state::transactions::Transactions as Machine;
 use timberline_state::transactions::api::{Call, Effect, Input, TransactionResponse};
 use tokio::sync::{Semaphore, oneshot};
@@ -12,7 +12,7 @@ use super::ending::end;
 use super::{Envelope, Handle, TRANSACTIONS_TOPIC, Transactions};
 use crate::base::log_limiter::LogLimiter;
 use crate::cluster::controller::Controller;
-use crate::coordinator::{Driver, Host, Replay, Running, Service, StateMachineTopic, now};
+use crate::coordinator::{Driver, Host, Replay, Running, Service, StateMachineTopic};
 
 /// Maximum number of aborts whose markers are sent concurrently. Commits are already bounded
 /// because each has a waiting request, but any number of transactions may time out together.
@@ -112,9 +112,10 @@ impl Service for TransactionService {
         partition: i32,
         replay: TransactionReplay,
         handle: Handle,
+        now: Now,
     ) -> (TransactionService, Runner<Machine>) {
         let mut state = replay.state;
-        state.activate(now(&shared.host));
+        state.activate(now);
         let mut snapshot_bytes = 0;
         state.snapshot(&mut |record| snapshot_bytes += record.len() as u64);
         let mut runner = Runner::new(

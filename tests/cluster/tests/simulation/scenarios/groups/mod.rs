@@ -386,3 +386,42 @@ async fn the_groups_topic_grows_with_the_cluster() {
     .await;
     assert_eq!(offsets, BTreeMap::from([(0, 7)]));
 }
+
+#[apply(scenario!)]
+async fn offsets_that_a_slow_clock_has_stamped_do_not_expire() {
+    let mut cluster = Cluster::of(3);
+    cluster.start_all().await;
+    let options = timberline_client::ClientOptions::default().bootstrap(cluster.addresses());
+    let client = timberline_client::Client::connect(options).await.unwrap();
+    let topic = timberline_client::NewTopic::new("t", 1);
+    client.admin().create_topic(topic).await.unwrap();
+    let commit_all = async |cluster: &Cluster, prefix: &str| {
+        for number in 0..12 {
+            let (group, mut item) = (format!("{prefix}{number}"), item(&Bytes::new(), 0, 0));
+            item.topic = Some(by_name("t"));
+            until("an offset is committed", async || {
+                let committed = commit(cluster.at(2).channel(), &group, None, vec![item.clone()]);
+                committed.await.ok().filter(|errors| errors[0].is_none())
+            })
+            .await;
+        }
+    };
+    commit_all(&cluster, "early").await;
+
+    // Two clocks that disagree are no majority, so the restarted broker uses its own.
+    let slow = cluster.at(3).host();
+    cluster.at_mut(1).crash(false).await;
+    cluster.at_mut(3).crash(false).await;
+    simulation::change(slow, |host| host.clock_offset_ms = -30 * 86_400_000);
+    cluster.at_mut(3).start().await.unwrap();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    commit_all(&cluster, "late").await;
+
+    cluster.at_mut(3).crash(false).await;
+    cluster.at_mut(1).start().await.unwrap();
+    tokio::time::sleep(Duration::from_secs(70)).await;
+    for number in 0..12 {
+        let offsets = fetch(cluster.at(2).channel(), &format!("late{number}")).await;
+        assert_eq!(offsets.unwrap(), [(0, 0)].into());
+    }
+}
