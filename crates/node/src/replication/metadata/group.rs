@@ -22,18 +22,36 @@ pub(crate) fn bootstrap_group(
     initial_members: Vec<Member>,
     now_ms: i64,
 ) -> Result<(), Error> {
+    bootstrap_in(log, 1, initial_members, now_ms)
+}
+
+/// A crash can lose the entry but keep a later term, which the entry must not take on.
+fn bootstrap_in(
+    log: &Arc<RaftLog>,
+    first_term: u64,
+    initial_members: Vec<Member>,
+    now_ms: i64,
+) -> Result<(), Error> {
     if log.last_membership().0 > 0 {
         return Ok(());
     }
-    let term = log.hard_state().term.max(log.last_term()).max(1);
+    let term = match log.last_index() {
+        0 => first_term,
+        _ => log.hard_state().term.max(log.last_term()).max(first_term),
+    };
     let payload = ConfigEntry::bootstrap(initial_members).encode();
     let appended = log.append(term, EntryKind::Config, payload, now_ms)?;
-    log.set_hard_state(HardState {
-        term,
-        ..log.hard_state()
-    });
+    raise_term(log, term);
     log.commit_to(appended.index);
     Ok(())
+}
+
+fn raise_term(log: &Arc<RaftLog>, term: u64) {
+    let hard_state = log.hard_state();
+    log.set_hard_state(HardState {
+        term: hard_state.term.max(term),
+        ..hard_state
+    });
 }
 
 /// Like [`bootstrap_group`], for a restored partition. A second entry holds its tier pointer.
@@ -47,13 +65,8 @@ pub(super) fn bootstrap_restored(
     now_ms: i64,
 ) -> Result<(), Error> {
     let term = restored.first_term();
-    if log.last_index() == 0 {
-        log.set_hard_state(HardState {
-            term,
-            ..log.hard_state()
-        });
-    }
-    bootstrap_group(log, initial_members, now_ms)?;
+    raise_term(log, term);
+    bootstrap_in(log, term, initial_members, now_ms)?;
     if let Some(pointer) = restored.pointer.filter(|_| log.commit_index() < 2) {
         log.commit_to(1);
         if log.last_index() == 1 {
@@ -142,16 +155,34 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_bootstrap_entry_without_its_commit_index_is_committed() {
-        let dir = tempfile::tempdir().unwrap();
+    fn empty_log(dir: &std::path::Path) -> (Store, Arc<RaftLog>) {
         let options = StoreOptions {
             journal_bytes: JOURNAL_BYTES_MIN,
             ..StoreOptions::default()
         };
-        let opened = Store::open(Arc::new(RealDisk::new()), dir.path(), options).unwrap();
-        let log = (opened.store).create_replica(metadata_spec(), LogConfig::default());
-        let (log, only) = (log.unwrap(), Member { node: 7, broker: 1 });
+        let store = (Store::open(Arc::new(RealDisk::new()), dir, options).unwrap()).store;
+        let log = store.create_replica(metadata_spec(), LogConfig::default());
+        (store, log.unwrap())
+    }
+
+    #[test]
+    fn a_lost_bootstrap_entry_is_written_again_in_its_first_term() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_store, log) = empty_log(dir.path());
+        let survived = HardState {
+            term: 2,
+            ..log.hard_state()
+        };
+        log.set_hard_state(survived);
+        let members = [7, 8].map(|node| Member { node, broker: 1 });
+        bootstrap_group(&log, members.into(), 0).unwrap();
+        assert_eq!((log.last_term(), log.hard_state().term), (1, 2));
+    }
+
+    #[test]
+    fn a_bootstrap_entry_without_its_commit_index_is_committed() {
+        let dir = tempfile::tempdir().unwrap();
+        let ((_store, log), only) = (empty_log(dir.path()), Member { node: 7, broker: 1 });
         let entry = ConfigEntry::bootstrap(vec![only]).encode();
         log.append(1, EntryKind::Config, entry, 0).unwrap();
         let group = open_group(&log, 7, Timing::of(10, 1)).unwrap();
