@@ -2,6 +2,7 @@
 
 mod adopt_store;
 pub(crate) mod health;
+mod leader_racks;
 mod level;
 
 use std::collections::BTreeMap;
@@ -30,6 +31,7 @@ enum ClusterCommand {
     Health(health::HealthArgs),
     Brokers(BrokersArgs),
     Racks(RacksArgs),
+    LeaderRacks(leader_racks::LeaderRacksArgs),
     Level(level::LevelArgs),
     AdoptStore(adopt_store::AdoptArgs),
     Restore(restore::ClusterArgs),
@@ -70,6 +72,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<(), Failure> {
         ClusterCommand::Health(args) => health::run(&args).await,
         ClusterCommand::Brokers(args) => brokers(&args.common).await,
         ClusterCommand::Racks(args) => racks(&args.common).await,
+        ClusterCommand::LeaderRacks(args) => leader_racks::run(args).await,
         ClusterCommand::Level(args) => level::run(args).await,
         ClusterCommand::AdoptStore(args) => adopt_store::run(args).await,
         ClusterCommand::Restore(args) => restore::cluster(args).await,

@@ -65,6 +65,8 @@ impl Timing {
             election_ticks,
             first_commit_ticks: 10 * election_ticks,
             heartbeat_ticks,
+            // A transfer takes a round trip, which a longer election timeout allows to be longer.
+            transfer_ticks: Timing::default().transfer_ticks.max(election_ticks / 3),
             // Tolerate one missed heartbeat if the election timeout allows.
             silent_ticks: (2 * heartbeat_ticks).min(election_ticks - 1),
             renew_ticks: 20 * heartbeat_ticks,

@@ -53,3 +53,6 @@ pub const TOPIC_OPERATIONS_LEVEL: u32 = 18;
 
 /// The level from which topics can use write caching.
 pub const WRITE_CACHING_LEVEL: u32 = 19;
+
+/// The level from which racks can be chosen to lead.
+pub const LEADER_RACKS_LEVEL: u32 = 20;

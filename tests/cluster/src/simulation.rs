@@ -280,6 +280,12 @@ pub fn change(host: IpAddr, change: impl FnOnce(&mut Condition)) {
     change(&mut world().hosts.borrow_mut().get_mut(&host).unwrap().condition);
 }
 
+/// Gives every packet between two hosts that have been booted this delay.
+pub async fn set_latency(one: IpAddr, other: IpAddr, latency: Duration) {
+    let set = between_steps(move |sim| sim.set_link_latency(one, other, latency));
+    set.await.unwrap();
+}
+
 /// Runs a command while no host runs, even if its result is not awaited.
 fn between_steps<T: 'static>(
     command: impl FnOnce(&mut Sim<'static>) -> T + 'static,

@@ -265,6 +265,7 @@ service! {
     decommission_broker(DecommissionBrokerRequest) -> DecommissionBrokerResponse;
     remove_broker(RemoveBrokerRequest) -> RemoveBrokerResponse;
     can_stop(CanStopRequest) -> CanStopResponse;
+    set_leader_racks(SetLeaderRacksRequest) -> SetLeaderRacksResponse;
     set_continuous_balancing(SetContinuousBalancingRequest) -> SetContinuousBalancingResponse;
     set_replication_factor(SetReplicationFactorRequest) -> SetReplicationFactorResponse;
     set_feature_level(SetFeatureLevelRequest) -> SetFeatureLevelResponse;

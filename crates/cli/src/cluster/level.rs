@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
 
 /// The features of each level. Levels below that of compaction are enabled on first use.
-const LEVELS: [(u32, &str); 18] = [
+const LEVELS: [(u32, &str); 19] = [
     (
         2,
         "users, ACLs, quotas; classic groups survive coordinator failover",
@@ -60,6 +60,7 @@ const LEVELS: [(u32, &str); 18] = [
         "`broker operations` lists restores and changes of a replication factor",
     ),
     (19, "write caching"),
+    (20, "leader racks"),
 ];
 const NEWEST: u32 = LEVELS[LEVELS.len() - 1].0;
 /// Maximum number of concurrent topic configuration requests.

@@ -194,6 +194,30 @@ impl Admin {
         })
     }
 
+    /// Lists the racks that should lead the topics without `leader.racks`, in order of preference.
+    /// An empty list prefers none.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` for a rack without brokers, or `NOT_SUPPORTED` below feature level 20.
+    pub fn set_leader_racks(&self, racks: Vec<String>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let request_id = request_id();
+            let request = v1::SetLeaderRacksRequest { request_id, racks };
+            call!(self, "SetLeaderRacks", set_leader_racks, request).map(drop)
+        })
+    }
+
+    /// The racks of [`Admin::set_leader_racks`].
+    ///
+    /// # Errors
+    /// No broker responds, or it denies the request.
+    pub fn leader_racks(&self) -> BoxFuture<'_, Result<Vec<String>>> {
+        Box::pin(async move {
+            let request = v1::ClusterInfoRequest::default();
+            call!(self, "ClusterInfo", cluster_info, request).map(|info| info.leader_racks)
+        })
+    }
+
     /// Turns continuous balancing on or off for the cluster.
     ///
     /// # Errors

@@ -266,6 +266,13 @@ impl AdminService for Admin {
         Err(unscripted())
     }
 
+    async fn set_leader_racks(
+        &self,
+        _: Request<v1::SetLeaderRacksRequest>,
+    ) -> Result<Response<v1::SetLeaderRacksResponse>, Status> {
+        Err(unscripted())
+    }
+
     async fn set_replication_factor(
         &self,
         _: Request<v1::SetReplicationFactorRequest>,

@@ -52,7 +52,8 @@ pub(crate) async fn pause(backup: &Backup, request: pb::PauseRequest) -> Result<
         return Err(failed("backup is not enabled on it"));
     }
     let timeout = Duration::from_millis(request.timeout_ms.into());
-    let gate = Gate::new(timeout.min(backup.settings.pause_max.duration()));
+    let round_trip = Duration::from_millis(request.round_trip_ms.into());
+    let gate = Gate::new(timeout.min(backup.pause_max(round_trip)));
     *backup.attempt.lock() = Some(Attempt {
         nonce: request.nonce,
         began: Instant::now(),

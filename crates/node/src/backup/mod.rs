@@ -45,6 +45,8 @@ use crate::replication::shard::{Gate, LogCut};
 
 /// Cuts that are not saved within this time are abandoned.
 const CUTS_AGE_MAX: Duration = Duration::from_secs(5);
+/// The election timeout covers this many round trips, so that a pause of two causes no election.
+const ROUND_TRIPS_PER_ELECTION: u32 = 6;
 /// See [`Selection::is_too_large`].
 const KEPT_POINTS_MAX: usize = 256;
 
@@ -126,6 +128,8 @@ pub(crate) struct Needed {
 pub(crate) struct Backup {
     pub(crate) replicas: Arc<LocalReplicas>,
     pub(crate) settings: BackupSection,
+    /// A longer round trip between brokers is a sign of trouble rather than of distance.
+    round_trip_max: Duration,
     pub(crate) started: Instant,
     /// The latest attempt, until its pack is being written.
     pub(crate) attempt: Mutex<Option<Attempt>>,
@@ -157,10 +161,11 @@ pub(crate) struct Backup {
 }
 
 impl Backup {
-    pub(crate) fn new(settings: &BackupSection, replicas: &Arc<LocalReplicas>) -> Backup {
+    pub(crate) fn new(config: &BrokerConfig, replicas: &Arc<LocalReplicas>) -> Backup {
         Backup {
             replicas: Arc::clone(replicas),
-            settings: settings.clone(),
+            settings: config.backup.clone(),
+            round_trip_max: config.cluster.election_timeout.duration() / ROUND_TRIPS_PER_ELECTION,
             started: Instant::now(),
             attempt: Mutex::default(),
             saving: AtomicUsize::new(0),
@@ -177,6 +182,11 @@ impl Backup {
             reported: Mutex::default(),
             load_errors: Mutex::default(),
         }
+    }
+
+    /// The limit of a pause. None can be shorter than the round trip between the paused brokers.
+    fn pause_max(&self, round_trip: Duration) -> Duration {
+        (self.settings.pause_max.duration()).max(2 * round_trip.min(self.round_trip_max))
     }
 
     /// Whether this broker takes part in restore points.

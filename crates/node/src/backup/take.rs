@@ -1,9 +1,9 @@
 //! The controller's part of a restore point: one attempt from the pause to the commit.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
@@ -28,8 +28,8 @@ use crate::peer::calls::{self, Payload, PeerCall};
 use crate::replication::replicas::LocalReplicas;
 use crate::replication::tier::origins;
 
-/// The timeout of a pause. It doubles with each second one that times out, up to
-/// `backup.pause_max`.
+/// The timeout of a pause, beyond the round trip between the brokers. It doubles with each second
+/// one that times out, up to [`Backup::pause_max`].
 const PAUSE_TIMEOUT: Duration = Duration::from_millis(15);
 /// The time that a call gets in addition to its work.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -277,6 +277,26 @@ fn partitions(table: &Table) -> impl Iterator<Item = (&Topic, i32)> {
     topics.flat_map(|topic| (0..topic.partitions.len() as i32).map(|number| (&**topic, number)))
 }
 
+/// The round trip to each broker that responds in time. The quicker of two calls counts, because a
+/// busy broker is not a distant one.
+async fn round_trips(backup: &Backup) -> BTreeMap<i32, Duration> {
+    let topology = &backup.replicas.topology;
+    let measure = |broker| async move {
+        let peers = topology.peers().filter(|_| broker != topology.me())?;
+        let mut times = Vec::new();
+        for _ in 0..2 {
+            let sent = Instant::now();
+            let call = peers.call(broker, &calls::WHY_NO_BACKUP, &(), backup.round_trip_max);
+            times.extend(call.await.ok().map(|_| sent.elapsed()));
+        }
+        Some((broker, times.into_iter().min()?))
+    };
+    let measured = join_all(Vec::from_iter(
+        topology.connected_brokers().into_iter().map(measure),
+    ));
+    measured.await.into_iter().flatten().collect()
+}
+
 /// Pauses the brokers. Returns the metadata, the brokers that have cuts, and the time.
 async fn cut(
     controller: &Controller,
@@ -285,6 +305,7 @@ async fn cut(
     timeouts: &mut u32,
 ) -> Result<(Table, Vec<i32>, i64), ApiError> {
     let replicas = &*backup.replicas;
+    let round_trips = round_trips(backup).await;
     // In this order, the table has at least this revision. It has no later one if the log has none.
     let revision = *controller.metadata.revisions().borrow();
     let table = controller.metadata.table().clone();
@@ -301,11 +322,14 @@ async fn cut(
         brokers.insert(leader.ok_or_else(|| leaderless(*log))?.1);
     }
     let mut barrier = Barrier::new(brokers.clone(), logs, revision, None);
-    let timeout =
-        (PAUSE_TIMEOUT * (1 << (*timeouts / 2).min(8))).min(backup.settings.pause_max.duration());
+    let round_trip = brokers.iter().filter_map(|id| round_trips.get(id)).max();
+    let round_trip = round_trip.copied().unwrap_or_default();
+    let timeout = round_trip + PAUSE_TIMEOUT * (1 << (*timeouts / 2).min(8));
+    let timeout = timeout.min(backup.pause_max(round_trip));
     let request = pb::PauseRequest {
         nonce,
         timeout_ms: timeout.as_millis() as u32,
+        round_trip_ms: round_trip.as_millis() as u32,
     };
     let pauses = brokers.iter().map(|broker| {
         let local = cuts::pause(backup, request).boxed();

@@ -12,6 +12,7 @@ use timberline_proto::internal::metadata_command::Command;
 use timberline_proto::internal::{self as pb};
 use timberline_proto::levels::INCREMENTAL_CHECKPOINTS_LEVEL;
 use timberline_state::metadata::control::{self as rounds, Action, SoftState};
+use timberline_state::metadata::leader_racks::Ranking;
 use timberline_state::metadata::leaders::LeaderMove;
 use timberline_state::metadata::leadership::leaders;
 use timberline_state::metadata::moves;
@@ -300,6 +301,7 @@ impl Reconciler {
             .controller
             .topology
             .better_controller()
+            .or_else(|| self.controller_in_better_rack(voters, &live))
             .filter(|_| is_free);
         transfers.extend(better.map(|to| LeaderMove {
             topic: METADATA.0,
@@ -311,6 +313,29 @@ impl Reconciler {
             self.transfers
                 .spawn(transfer_leaderships(Arc::clone(&self.replicas), transfers));
         }
+    }
+
+    /// The controller follows the leader racks, so that a restore point pauses only nearby brokers.
+    fn controller_in_better_rack(
+        &self,
+        voters: &BTreeSet<i32>,
+        live: &BTreeSet<i32>,
+    ) -> Option<i32> {
+        let (topology, table) = (&self.controller.topology, self.controller.metadata.table());
+        // A controller that lacks connections would hand the role back.
+        if table.leader_racks().is_empty() || !topology.disconnected_pairs().is_empty() {
+            return None;
+        }
+        let survey = topology.space.survey.load();
+        let may_lead = |id: &i32| {
+            voters.contains(id)
+                && live.contains(id)
+                && table.brokers().get(id).is_some_and(|at| at.is_active())
+                && !survey.unstable.contains(id)
+                && !topology.is_disk_full(*id)
+        };
+        let in_sync = topology.in_sync(METADATA.0, METADATA.1).into_iter();
+        Ranking::of_cluster(&table).better_than(topology.me(), in_sync.filter(may_lead))
     }
 
     /// Brokers that have been unusable long enough for their replicas to be rebuilt elsewhere.

@@ -441,7 +441,7 @@ impl BaseComponents {
             config.limits.partition_in_flight_bytes.0,
         );
         let host = Host::new(&controller, &replicas, &budget, started);
-        let backup = Arc::new(Backup::new(&config.backup, &replicas));
+        let backup = Arc::new(Backup::new(&config, &replicas));
         let coordinators = GroupCoordinators::new(&host, &config);
         let transactions = Transactions::new(&host, &config, &coordinators);
         let access = Arc::new(AccessControl::new(&config, lifecycle)?);

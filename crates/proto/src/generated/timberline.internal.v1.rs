@@ -232,6 +232,9 @@ pub struct PauseRequest {
     pub nonce: u64,
     #[prost(uint32, tag = "2")]
     pub timeout_ms: u32,
+    /// The round trip from the controller to the most distant of the paused brokers.
+    #[prost(uint32, tag = "3")]
+    pub round_trip_ms: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResumeRequest {
@@ -874,7 +877,7 @@ pub struct MetadataCommand {
     pub request_id: ::prost::alloc::string::String,
     #[prost(
         oneof = "metadata_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35"
     )]
     pub command: ::core::option::Option<metadata_command::Command>,
 }
@@ -959,7 +962,16 @@ pub mod metadata_command {
         /// Requires feature level 15.
         #[prost(bool, tag = "34")]
         SetContinuousBalancing(bool),
+        /// Requires feature level 20.
+        #[prost(message, tag = "35")]
+        SetLeaderRacks(super::LeaderRacks),
     }
+}
+/// The racks that should lead, in order of preference.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaderRacks {
+    #[prost(string, repeated, tag = "1")]
+    pub racks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FoundCluster {
@@ -1451,6 +1463,8 @@ pub struct MetadataImage {
     pub retired_schema_id: i32,
     #[prost(bool, tag = "25")]
     pub continuous_balancing: bool,
+    #[prost(string, repeated, tag = "26")]
+    pub leader_racks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A partial MetadataCommand, sufficient to recognize a snapshot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

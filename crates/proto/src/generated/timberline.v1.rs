@@ -2333,6 +2333,9 @@ pub struct ClusterInfoResponse {
     /// recently.
     #[prost(message, optional, tag = "15")]
     pub copy_progress: ::core::option::Option<CopyProgress>,
+    /// See `SetLeaderRacks`.
+    #[prost(string, repeated, tag = "16")]
+    pub leader_racks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// An estimate of how far replicas have been copied. A new controller counts from 0.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2663,6 +2666,16 @@ pub struct SetContinuousBalancingRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetContinuousBalancingResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetLeaderRacksRequest {
+    #[prost(string, tag = "1")]
+    pub request_id: ::prost::alloc::string::String,
+    /// In order of preference. An empty list prefers none.
+    #[prost(string, repeated, tag = "2")]
+    pub racks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetLeaderRacksResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetReplicationFactorRequest {
     #[prost(string, tag = "1")]
@@ -3731,6 +3744,32 @@ pub mod admin_service_client {
             let untyped = req.map(crate::unary::Outgoing::new);
             crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
+        /// Lists the racks that should lead the topics without `leader.racks`. Requires feature level 20.
+        pub async fn set_leader_racks(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetLeaderRacksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetLeaderRacksResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/SetLeaderRacks",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.AdminService", "SetLeaderRacks"));
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
+        }
         /// Adds or removes replicas of every partition of a topic. Requires feature level 15.
         pub async fn set_replication_factor(
             &mut self,
@@ -4183,6 +4222,14 @@ pub mod admin_service_server {
             request: tonic::Request<super::SetContinuousBalancingRequest>,
         ) -> std::result::Result<
             tonic::Response<super::SetContinuousBalancingResponse>,
+            tonic::Status,
+        >;
+        /// Lists the racks that should lead the topics without `leader.racks`. Requires feature level 20.
+        async fn set_leader_racks(
+            &self,
+            request: tonic::Request<super::SetLeaderRacksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetLeaderRacksResponse>,
             tonic::Status,
         >;
         /// Adds or removes replicas of every partition of a topic. Requires feature level 15.
@@ -5066,6 +5113,51 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetContinuousBalancingSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.AdminService/SetLeaderRacks" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetLeaderRacksSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::SetLeaderRacksRequest>
+                    for SetLeaderRacksSvc<T> {
+                        type Response = super::SetLeaderRacksResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetLeaderRacksRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::set_leader_racks(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetLeaderRacksSvc(inner);
                         let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use super::balance;
 use super::growth::{self, Growth};
+use super::leader_racks;
 use super::leaders::{self, LeaderMove};
 use super::moves::{self, Move, MoveReason, View};
 use super::plan;
@@ -19,6 +20,8 @@ use super::table::{OperationKind, Table};
 
 /// Maximum partitions that begin to lose replicas in one pass.
 const REMOVALS_MAX: usize = 64;
+/// Maximum partitions that are reordered for their leader racks in one pass. Each takes a commit.
+const REORDERINGS_MAX: usize = 16;
 
 /// The controller's view of the state that is not stored in the metadata log, such as in-sync
 /// replicas.
@@ -161,14 +164,16 @@ pub fn actions(table: &Table, soft: &SoftState<'_>, now_ms: i64) -> Vec<Action> 
         planned,
         operation: operation_of(table, &planned, balance),
     }));
-    if idle && balance.is_some() {
-        let orders = leaders::balance_preferred(table).into_iter();
-        actions.extend(orders.map(|(topic, partition, replicas)| Action::Prefer {
-            topic,
-            partition,
-            order: replicas.iter().map(|replica| replica.id).collect(),
-        }));
+    let mut orders = Vec::from_iter(leader_racks::reorderings(table).take(REORDERINGS_MAX));
+    if orders.is_empty() && idle && balance.is_some() {
+        orders = leaders::balance_preferred(table);
     }
+    let orders = orders.into_iter();
+    actions.extend(orders.map(|(topic, partition, replicas)| Action::Prefer {
+        topic,
+        partition,
+        order: replicas.iter().map(|replica| replica.id).collect(),
+    }));
     let is_balanced = idle && usage.awaited.is_disjoint(live);
     let ends = plan::finish_completed(table, soft, is_balanced, now_ms);
     actions.extend(

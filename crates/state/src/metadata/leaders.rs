@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use uuid::Uuid;
 
+use super::leader_racks::Ranking;
 use super::placement::{Placement, majority};
 use super::table::{Broker, Partition, Replica, Table, Topic};
 
@@ -26,8 +27,8 @@ pub struct LeaderMove {
 }
 
 /// Plans transfers from draining or decommissioning brokers to the least loaded in-sync replica,
-/// then back to in-sync preferred leaders. A partition being reassigned keeps its leader unless
-/// that broker is draining.
+/// then back to in-sync preferred leaders, or else to a better leader rack. A partition being
+/// reassigned keeps its leader unless that broker is draining.
 pub fn leader_moves(
     table: &Table,
     leaders: &HashMap<(Uuid, i32), i32>,
@@ -59,13 +60,19 @@ pub fn leader_moves(
             let broker = replica.broker;
             broker != from && !replica.lost && may_lead(broker) && in_sync.contains(&broker)
         };
-        let mut candidates = partition.replicas.iter().filter(can);
+        let candidates = partition.replicas.iter().filter(can).map(|at| at.broker);
+        let ranking = Ranking::of_topic(table, &topic.name, &topic.config);
         let to = if active {
-            candidates.find(|replica| Some(replica.broker) == preferred)
+            // The replicas may have yet to be reordered.
+            let is_preferred = |broker: &i32| {
+                Some(*broker) == preferred && ranking.rank(*broker) <= ranking.rank(from)
+            };
+            (ranking.better_than(from, candidates.clone()))
+                .or_else(|| candidates.clone().find(is_preferred))
         } else {
-            candidates.min_by_key(|replica| leads.get(&replica.broker).copied().unwrap_or(0))
+            candidates.min_by_key(|id| (ranking.rank(*id), leads.get(id).copied().unwrap_or(0)))
         };
-        let Some(to) = to.map(|replica| replica.broker) else {
+        let Some(to) = to else {
             continue;
         };
         *leads.entry(from).or_default() -= 1;
@@ -113,7 +120,7 @@ fn recovering(
 }
 
 /// Returns replica orders that balance preferred leaders across active brokers, per topic first.
-/// Only the order changes.
+/// Only the order changes, and only among racks of the same rank.
 pub fn balance_preferred(table: &Table) -> Vec<(Uuid, i32, Vec<Replica>)> {
     let mut placement = Placement::of(table, |_, broker| broker.is_active());
     let active: BTreeSet<i32> = placement.open_brokers().collect();
@@ -136,9 +143,12 @@ pub fn balance_preferred(table: &Table) -> Vec<(Uuid, i32, Vec<Replica>)> {
                     false => (all, of_topic),
                 }
             };
+            let ranking = Ranking::of_topic(table, &topic.name, &topic.config);
             let rest = replicas.iter().enumerate().skip(1);
             let rest = rest.filter(|(_, replica)| {
-                let fits = !replica.lost && active.contains(&replica.broker);
+                let fits = !replica.lost
+                    && active.contains(&replica.broker)
+                    && ranking.rank(replica.broker) == ranking.rank(first.broker);
                 // Cluster-wide balancing must not unbalance the topic.
                 let of_topic = placement.leaders_of(topic.id, replica.broker);
                 fits && of_topic < placement.leaders_of(topic.id, first.broker)

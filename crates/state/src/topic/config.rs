@@ -17,6 +17,8 @@ const REPLICA_LIST_LEN_MAX: usize = 32_767;
 const COMPACT: &str = "compact";
 /// The setting under which batches are acknowledged before they are synced.
 pub const WRITE_CACHING: &str = "write.caching";
+/// The setting that lists the racks that should lead.
+pub const LEADER_RACKS: &str = "leader.racks";
 /// Kafka's defaults of `min.cleanable.dirty.ratio` and `delete.retention.ms`.
 const DIRTY_RATIO: f64 = 0.5;
 const TOMBSTONE_MS: u64 = 86_400_000;
@@ -161,6 +163,7 @@ impl Key {
     pub fn shows_default(&self) -> bool {
         !WITHOUT_EFFECT.contains(&self.name)
             && !TIMESTAMP_LIMITS.contains(&self.name)
+            && self.name != LEADER_RACKS
             && !schemas::KEYS.contains(&self.name)
             && !delivery::KEYS.contains(&self.name)
     }
@@ -330,6 +333,12 @@ pub const KEYS: &[Key] = &[
         documentation: "Accepted for compatibility; has no effect.",
         default: |_| 4096.to_string(),
         check: |text, _| integer(text, 0, i64::from(i32::MAX)).map(drop),
+    },
+    Key {
+        name: LEADER_RACKS,
+        documentation: "The racks that should lead, in order of preference and separated by commas. Empty means the cluster's list, and * any rack.",
+        default: |_| String::new(),
+        check: |_, _| Ok(()),
     },
     Key {
         name: "leader.replication.throttled.replicas",

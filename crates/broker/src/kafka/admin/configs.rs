@@ -54,6 +54,7 @@ pub(super) fn kind(key: &str) -> i8 {
         | "log.dirs"
         | "cleanup.policy"
         | "follower.replication.throttled.replicas"
+        | "leader.racks"
         | "leader.replication.throttled.replicas"
         | "share.retry.backoff.ms" => LIST,
         key if key.starts_with("share.") && (key.ends_with(".ms") || key.contains(".max.")) => {
@@ -99,6 +100,7 @@ fn broker_synonym(key: &str) -> Option<String> {
         "flush.messages" => "log.flush.interval.messages".to_owned(),
         "flush.ms" => "log.flush.interval.ms".to_owned(),
         "follower.replication.throttled.replicas"
+        | "leader.racks"
         | "leader.replication.throttled.replicas"
         | "segment.reuse"
         | "write.caching" => {

@@ -483,7 +483,7 @@ sections! {
         /// are exempt from time-based retention for at most as long.
         retention: Span = Span(DAY), Span(SECOND) => Span(365 * DAY);
         /// The longest time for which brokers stop committing to take a point. Attempts start with
-        /// 15 ms, and take longer only if that is not enough for two round trips between brokers.
+        /// 15 ms more than the round trip between the brokers. Two round trips apply if that is more.
         pause_max: Span = Span(100), Span(5) => Span(SECOND);
         /// The time between checks that the objects of the restore points exist. Half of
         /// `backup.retention` applies if that is less.

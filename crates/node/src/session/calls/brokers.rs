@@ -247,6 +247,7 @@ fn health(node: &Node, table: &Table) -> v1::ClusterInfoResponse {
         other_broker_id,
     };
     v1::ClusterInfoResponse {
+        leader_racks: table.leader_racks().to_vec(),
         leaderless,
         under_replicated,
         rack_violations: moves::violations(table).len() as i32,

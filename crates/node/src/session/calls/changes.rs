@@ -164,6 +164,7 @@ audited! {
     v1::DecommissionBrokerRequest => q.broker_id, dry(q.validate_only);
     v1::RemoveBrokerRequest => q.broker_id, "";
     v1::SetContinuousBalancingRequest => "", format!("enabled={}", q.enabled);
+    v1::SetLeaderRacksRequest => "", format!("racks={}", q.racks.join(","));
     v1::SetReplicationFactorRequest => topic(s, q.topic.as_ref()), format!("replication_factor={}{}", q.replication_factor, dry(q.validate_only));
     v1::SetFeatureLevelRequest => q.level, "";
     v1::CancelOperationRequest => q.operation_id, subject(s, &q.operation_id).unwrap_or_default();

@@ -187,6 +187,7 @@ calls! {
     "ForceRecoverPartition" change Audited Alter Cluster, v1::ForceRecoverPartitionRequest => v1::ForceRecoverPartitionResponse, partitions::force_recover;
     "Balance" change Audited Alter Cluster, v1::BalanceRequest => v1::BalanceResponse, placement::balance;
     "SetContinuousBalancing" change Audited Alter Cluster, v1::SetContinuousBalancingRequest => v1::SetContinuousBalancingResponse, placement::set_continuous_balancing;
+    "SetLeaderRacks" change Audited Alter Cluster, v1::SetLeaderRacksRequest => v1::SetLeaderRacksResponse, placement::set_leader_racks;
     "SetReplicationFactor" change Audited Alter Cluster, v1::SetReplicationFactorRequest => v1::SetReplicationFactorResponse, placement::set_replication_factor;
     "ListReassignments" local Reads Describe Cluster, v1::ListReassignmentsRequest => v1::ListReassignmentsResponse, partitions::list_reassignments;
     "TransferLeader" local Audited Alter Cluster, v1::TransferLeaderRequest => v1::TransferLeaderResponse, partitions::transfer_leader;

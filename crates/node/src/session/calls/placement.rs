@@ -4,6 +4,7 @@ use timberline_proto::error::ApiError;
 use timberline_proto::internal::metadata_command::Command;
 use timberline_proto::v1;
 use timberline_state::metadata::forecast::{Change, estimate};
+use timberline_state::metadata::leader_racks;
 use timberline_state::metadata::table::{OperationKind, Table, id_bytes};
 use timberline_state::metadata::{balance, goals, leaders, plan};
 use uuid::Uuid;
@@ -81,6 +82,16 @@ pub(super) async fn set_continuous_balancing(
         .change(&request.request_id, plan)
         .await?;
     Ok(v1::SetContinuousBalancingResponse {})
+}
+
+pub(super) async fn set_leader_racks(
+    session: &Session,
+    request: v1::SetLeaderRacksRequest,
+) -> Result<v1::SetLeaderRacksResponse, ApiError> {
+    let plan = |table: &Table| leader_racks::set(table, &request.racks);
+    let metadata = &session.node.metadata;
+    metadata.change(&request.request_id, plan).await?;
+    Ok(v1::SetLeaderRacksResponse {})
 }
 
 /// Below [`plan::TOPIC_OPERATIONS_LEVEL`], this call removes replicas itself, and a retry begins the

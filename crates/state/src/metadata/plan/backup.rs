@@ -140,6 +140,7 @@ pub fn restore_topics(
         super::registry::check_topic(table, &config, 1)?;
         super::delays::check_level(table, &config)?;
         super::check_write_caching(table, &config)?;
+        super::leader_racks::check_topic(table, &config, &config)?;
         if restore.cluster.is_none() && !restore.replaces_topics {
             super::delays::check_name(table, &topic.name, &config)?;
             // The original may have delivered the copy's records.

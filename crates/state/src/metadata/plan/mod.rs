@@ -22,6 +22,7 @@ use timberline_proto::internal::{self as pb, ReplicaAssignment};
 use timberline_proto::v1::{ConfigChange, TopicRef, topic_ref};
 use uuid::Uuid;
 
+use super::leader_racks::{self, Ranking};
 use super::placement::Placement;
 use super::table::{Broker, Table, Topic, id_bytes, topic_id};
 use crate::topic::config::Explicit;
@@ -214,7 +215,7 @@ fn check_partitions(
 fn place(
     table: &Table,
     live: &BTreeSet<i32>,
-    topic: Uuid,
+    (topic, ranking): (Uuid, &Ranking<'_>),
     first: usize,
     count: usize,
     factor: usize,
@@ -243,7 +244,7 @@ fn place(
         .map(|number| {
             let mut brokers = placement.place(topic, factor);
             // Put an active broker first, as the preferred leader.
-            brokers.sort_by_key(|id| !leads(id));
+            brokers.sort_by_key(|id| (!leads(id), ranking.rank(*id)));
             let replicas = brokers.into_iter().zip(next_replica..);
             let replicas: Vec<pb::Replica> = replicas
                 .map(|(broker_id, replica_id)| pb::Replica {
@@ -390,13 +391,15 @@ pub fn create_topic(
     let explicit = new.config.clone().into_iter().collect();
     check_tiering(table, &Explicit::new(), &explicit, bounds)?;
     check_write_caching(table, &explicit)?;
+    leader_racks::check_topic(table, &Explicit::new(), &explicit)?;
+    let ranked = (new.id, &Ranking::of_topic(table, new.name, &explicit));
     registry::check_topic(table, &explicit, partitions as usize)?;
     delays::check_topic(table, new.name, &explicit, partitions as usize)?;
     Ok(Command::CreateTopic(pb::CreateTopic {
         name: new.name.to_owned(),
         topic_id: id_bytes(new.id),
         partitions: match assigned {
-            None => place(table, new.live, new.id, 0, partitions as usize, factor),
+            None => place(table, new.live, ranked, 0, partitions as usize, factor),
             Some(_) => assign(table, 0, new.assignments, factor)?,
         },
         replication_factor: factor as i32,
@@ -559,9 +562,13 @@ pub fn more_partitions(
     if factor > brokers {
         return Err(too_few_brokers(factor as i32, brokers));
     }
+    let ranked = (
+        topic.id,
+        &Ranking::of_topic(table, &topic.name, &topic.config),
+    );
     Ok(Command::AddPartitions(pb::AddPartitions {
         topic_id: id_bytes(topic.id),
-        partitions: place(table, live, topic.id, existing, total - existing, factor),
+        partitions: place(table, live, ranked, existing, total - existing, factor),
     }))
 }
 
@@ -609,6 +616,7 @@ pub fn alter_config(
     after.extend(set.clone());
     check_tiering(table, &topic.config, &after, bounds)?;
     check_write_caching(table, &after)?;
+    leader_racks::check_topic(table, &topic.config, &after)?;
     registry::check_topic(table, &after, topic.partitions.len())?;
     delays::check_topic(table, &topic.name, &after, topic.partitions.len())?;
     delays::check_reduction(&topic.config, &after, &bounds.defaults)?;

@@ -92,6 +92,7 @@ pub struct Table {
     next_replica_id: u64,
     retired_schema_id: i32,
     continuous_balancing: bool,
+    leader_racks: Vec<String>,
     requests: Requests,
     /// Replicas to delete, with their brokers.
     tombstones: BTreeMap<u64, i32>,
@@ -269,6 +270,11 @@ impl Table {
         self.continuous_balancing
     }
 
+    /// The racks that should lead the topics that list none, in order of preference.
+    pub fn leader_racks(&self) -> &[String] {
+        &self.leader_racks
+    }
+
     /// The next unused replica ID. ID 0 belongs to the metadata group.
     pub fn next_replica_id(&self) -> u64 {
         self.next_replica_id.max(1)
@@ -442,6 +448,10 @@ impl Table {
             }
             Command::SetContinuousBalancing(enabled) => {
                 self.continuous_balancing = *enabled;
+                nothing
+            }
+            Command::SetLeaderRacks(set) => {
+                self.leader_racks.clone_from(&set.racks);
                 nothing
             }
             Command::SetStore(store) => {

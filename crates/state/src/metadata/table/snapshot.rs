@@ -65,6 +65,7 @@ impl Table {
             store_id: self.store_id.clone(),
             retired_schema_id: self.retired_schema_id,
             continuous_balancing: self.continuous_balancing,
+            leader_racks: self.leader_racks.clone(),
         }
     }
 
@@ -92,6 +93,7 @@ impl Table {
             store_id: snapshot.store_id.clone(),
             retired_schema_id: snapshot.retired_schema_id,
             continuous_balancing: snapshot.continuous_balancing,
+            leader_racks: snapshot.leader_racks.clone(),
             ..Table::default()
         };
         for grant in &snapshot.epochs {

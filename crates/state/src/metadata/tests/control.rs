@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use timberline_proto::internal::{FoundCluster, metadata_command::Command};
 use uuid::Uuid;
 
 use super::cluster::{Cluster, Liveness};
@@ -9,6 +10,7 @@ use super::placement::{cluster, width};
 use crate::metadata::balance::balance;
 use crate::metadata::control::{Action, SoftState, actions, transfers};
 use crate::metadata::goals::{self, Goal};
+use crate::metadata::leader_racks;
 use crate::metadata::moves;
 use crate::metadata::placement::Placement;
 use crate::metadata::plan;
@@ -241,4 +243,43 @@ fn a_decommission_does_not_end_while_its_broker_votes_on_metadata() {
     let goal = |voters| goal(&c, &c.all_live(), &HashMap::new(), voters);
     assert_ne!(goal(&[1, 2, 3]), Goal::Met);
     assert_eq!(goal(&[1, 3]), Goal::Met);
+}
+
+#[test]
+fn leaders_follow_the_listed_racks_through_failures_and_balancing() {
+    // Brokers 1 and 2 are in r0, 3 and 4 in r1, and 5 and 6 in r2.
+    let mut c = Cluster::new(&["r0", "r0", "r1", "r1", "r2", "r2"]);
+    c.topic("t", 60, 3);
+    let mut leaders = preferred(&c);
+    let racks = |names: &[&str]| Vec::from_iter(names.iter().map(|name| name.to_string()));
+    assert!(leader_racks::set(&c.table, &racks(&["r2"])).is_err());
+    c.apply(Command::FoundCluster(FoundCluster {
+        feature_level: plan::LEADER_RACKS_LEVEL,
+        ..FoundCluster::default()
+    }))
+    .unwrap();
+    for invalid in [&["r3"][..], &["r1", "r1"], &[""]] {
+        assert!(leader_racks::set(&c.table, &racks(invalid)).is_err());
+    }
+    let set = leader_racks::set(&c.table, &racks(&["r2", "r1"])).unwrap();
+    c.apply(set).unwrap();
+    c.apply(plan::begin_balance(0, Uuid::from_u128(1), 1))
+        .unwrap();
+    let leading = |leaders: &HashMap<_, i32>| BTreeSet::from_iter(leaders.values().copied());
+    let (all, mut outage) = (c.all_live(), c.all_live());
+    settle(&mut c, &all, &mut leaders);
+    assert_eq!(leading(&leaders), [5, 6].into());
+    assert_eq!(leaders, preferred(&c));
+    assert_eq!(result(&c, 1), Some(OperationResult::Done));
+
+    outage.live.retain(|id| *id < 5);
+    for ((topic, number), leader) in &mut leaders {
+        *leader = c.brokers(*topic, *number).into_iter().min().unwrap();
+    }
+    settle(&mut c, &outage, &mut leaders);
+    assert_eq!(leading(&leaders), [3, 4].into());
+    settle(&mut c, &all, &mut leaders);
+    assert_eq!(leaders, preferred(&c));
+    c.topic("new", 12, 3);
+    assert_eq!(leading(&preferred(&c)), [5, 6].into());
 }

@@ -5,6 +5,7 @@ mod copies;
 mod damage;
 mod delays;
 mod disks;
+mod distance;
 mod follower_reads;
 mod groups;
 mod handlers;

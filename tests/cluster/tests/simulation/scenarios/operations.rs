@@ -306,7 +306,7 @@ async fn assert_stays_removed(member: &mut Member, id: i32) {
 }
 
 /// The sum of a metric over its labels.
-async fn metric(member: &Member, name: &str) -> f64 {
+pub(super) async fn metric(member: &Member, name: &str) -> f64 {
     let (status, text) = member.http("/metrics").await;
     assert_eq!(status, 200);
     let lines = text.lines().filter(|line| line.starts_with(name));

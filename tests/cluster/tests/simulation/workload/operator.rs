@@ -7,6 +7,8 @@ use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use timberline_storage::verify_directory;
 use timberline_test_cluster::Cluster;
 
+use timberline_test_cluster::rack;
+
 use super::context::{Context, ensure, retry};
 use super::retention;
 
@@ -26,6 +28,11 @@ pub(super) async fn move_partitions(context: &Context) {
         };
         let partition = rand::random_range(0..topic.partitions.len() as i32);
         brokers.shuffle(&mut rand::rng());
+        if rand::random_ratio(1, 5) {
+            let racks = brokers[..rand::random_range(0..3)].iter().copied().map(rack);
+            let result = admin.set_leader_racks(racks.collect()).await;
+            tracing::info!(?brokers, is_ok = result.is_ok(), "listed the leader racks");
+        }
         // Internal topics keep their three replicas.
         let replicas = if topic.name.starts_with("__") {
             3
