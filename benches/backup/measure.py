@@ -2,6 +2,7 @@
 
 import argparse
 import os
+import random
 import shutil
 import signal
 import sys
@@ -21,7 +22,8 @@ from tests.common.processes import check, wait_for
 from tests.common.stores import S3
 
 BINARY = Path(os.environ["TIMBERLINE"]).resolve()
-TOPIC = "events"
+TOPIC, BULK = "events", "bulk"
+STANDBY_INTERVAL = "2s"
 RECORD_BYTES = 1024
 FEW_PARTITIONS = 3
 TIMEOUT_S = 600
@@ -129,6 +131,37 @@ class Benchmark:
         result = f"{longest:.1f} ms (median {median(pauses_ms[1:]):.1f}; {failures:.0f} failed attempts)"
         yield Row(f"Longest pause of a broker, {name}", result, "≤ 20 ms", longest <= 20)
 
+    def standby(self, partitions: int, megabytes: int) -> Iterator[Row]:
+        """A failover under load, and then a switchover back."""
+        name = f"{partitions} partitions, {megabytes} MB"
+        with self.cluster(f"east-{megabytes}", 3, STANDBY_INTERVAL) as east, self.cluster(f"west-{megabytes}", 3, STANDBY_INTERVAL) as west:
+            east.create_topic(TOPIC, partitions, {})
+            east.create_topic(BULK, FEW_PARTITIONS, {}, replicas=1)
+            east.command("bench", "produce", BULK, "-n", megabytes * 10**6 // RECORD_BYTES, "-s", RECORD_BYTES, timeout_s=TIMEOUT_S)
+            wait_for("a restore point", lambda: east.run("backup", "create").returncode == 0, TIMEOUT_S)
+            east.command("standby", "register", west.query("standby", "follow", self.url(f"east-{megabytes}"))["url"])
+            await_pair(east, west)
+            with closing(Load(east, TOPIC, partitions)) as load:
+                load.await_acknowledged(2 * partitions)
+                time.sleep(random.uniform(0, 2))
+                east.kill(*east.brokers)
+                killed = time.monotonic()
+                reported = west.query("standby", "status")["loss_ms"] / 1000
+            start = time.monotonic()
+            west.command("standby", "failover", "--yes")
+            seconds = seconds_to_first_write(west, start)
+            yield Row(f"Failover until the first write, {name}", f"{seconds:.1f} s", "≤ 10 s", seconds <= 10)
+            kept = set(map(int, west.command("consume", TOPIC, "--until-end").split()))
+            lost = killed - min((one.received for one in load.acknowledgements if one.number not in kept), default=killed)
+            yield Row(f"Writes that the failover lost, {name}", f"{lost:.1f} s, {reported:.1f} reported", "≤ 5 s, ≤ reported", lost <= min(5, reported))
+            west.command("backup", "status", "--wait", timeout_s=TIMEOUT_S)
+            east.start()
+            await_pair(west, east)
+            start = time.monotonic()
+            west.command("standby", "switchover", "--yes", timeout_s=TIMEOUT_S)
+            seconds = seconds_to_first_write(east, start)
+            yield Row(f"Pause of a switchover, {name}", f"{seconds:.1f} s", "≤ 15 s", seconds <= 15)
+
     def back_up(self, name: str, megabytes: int) -> None:
         with self.cluster(name, 1) as cluster:
             cluster.create_topic(TOPIC, 1, {})
@@ -168,6 +201,16 @@ class Benchmark:
             yield Row(measure, result, f"≤ 1.5 × and ≤ {FEW_SECONDS} s", large <= min(1.5 * small, FEW_SECONDS))
 
 
+def await_pair(*clusters: Cluster) -> None:
+    wait_for("the pair", lambda: all(cluster.run("standby", "status").returncode == 0 for cluster in clusters), TIMEOUT_S)
+
+
+def seconds_to_first_write(cluster: Cluster, start: float) -> float:
+    written = cluster.run("produce", TOPIC, stdin="-1\n")
+    check(written.returncode == 0, written.stderr)
+    return time.monotonic() - start
+
+
 def seconds_to_first_record(cluster: Cluster, start: float) -> float:
     offset = cluster.command("consume", TOPIC, "--count", 1, "--format", "%o")
     seconds = time.monotonic() - start
@@ -181,6 +224,8 @@ def measure(benchmark: Benchmark, options: argparse.Namespace, names: list[str])
         ("point", partial(benchmark.point, FEW_PARTITIONS)),
         ("point", partial(benchmark.point, options.partitions)),
         ("first-record", partial(benchmark.first_record, options.megabytes)),
+        ("standby", partial(benchmark.standby, options.partitions, options.megabytes // 10)),
+        ("standby", partial(benchmark.standby, options.partitions, options.megabytes)),
     ]
     started = time.monotonic()
     for name, step in steps:
@@ -190,7 +235,7 @@ def measure(benchmark: Benchmark, options: argparse.Namespace, names: list[str])
 
 
 def main() -> None:
-    names = ["loss", "point", "first-record"]
+    names = ["loss", "point", "first-record", "standby"]
     parser = argparse.ArgumentParser(prog="benches/backup/run")
     parser.add_argument("--megabytes", type=int, default=10_000, help="the size of the larger backup, at least 10")
     parser.add_argument("--interval", type=int, default=10, metavar="SECONDS", help="backup.interval for the measure `loss`")

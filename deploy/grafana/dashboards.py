@@ -114,6 +114,7 @@ OVERVIEW = [
     graph("Age of the newest restore point", "s",
           ("min(timberline_backup_age_seconds{$S})", "age"), ("3 * max(timberline_backup_interval_seconds{$S}) + 60", "alert threshold"),
           about="A restore would lose the writes of this period. This row has data only if tier.url is set."),
+    graph("Writes that a failover would lose", "s", ("max(timberline_standby_loss_seconds{$S})", "loss"), about="Only a standby cluster has data."),
     graph("Retained restore points", "short", ("max(timberline_backup_points{$S})", "points")),
     graph("Failed backup attempts", "ops", (rate("timberline_backup_failed_attempts_total"), "failed"),
           about="The controller repeats failed attempts, so occasional failures are harmless."),

@@ -590,6 +590,7 @@ impl World {
                 Ok(())
             }
             Rejection::Loading => Err(format!("n{node} claims to be restored")),
+            Rejection::ReadOnly => Err(format!("n{node} claims to be read-only")),
             Rejection::TimeUnknown | Rejection::RoomUnknown => {
                 Err(format!("n{node} claims to have a delay"))
             }

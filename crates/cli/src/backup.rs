@@ -1,11 +1,12 @@
 //! `timberline backup`. `restore` has the commands that restore, `plan` shows what they will do, and
-//! `positions` moves a group to a point. `store` reads a backup without a cluster.
+//! `positions` moves a group to a point. `store` reads a backup without a cluster. `standby` is a command of its own.
 
 mod discard;
 mod list;
 mod plan;
 pub(crate) mod positions;
 pub(crate) mod restore;
+pub(crate) mod standby;
 pub(crate) mod store;
 
 use clap::{Args, Subcommand};

@@ -63,6 +63,7 @@ pub(crate) enum Command {
     Registry(schema::registry::RegistryArgs),
     Cluster(cluster::ClusterArgs),
     Backup(backup::BackupArgs),
+    Standby(backup::standby::StandbyArgs),
     Branch(dev::branch::BranchArgs),
     Mirror(mirror::MirrorArgs),
     Partition(partition::PartitionArgs),

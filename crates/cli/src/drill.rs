@@ -34,7 +34,7 @@ use crate::values::{parse_duration, parse_size};
 /// code 1 if any record is lost, duplicated or failed.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  timberline drill leader-kill --times 20\n  timberline drill leader-kill --times 200 --partitions 30 --rate 3000 -o json\n  timberline drill leader-kill --times 20 --client 'python3 client.py'\n  timberline drill handoff --times 6\n  timberline drill transfer --times 6 --kill\n  timberline drill roll --times 3 --gap-max 300ms\n  timberline drill roll --times 1 --from ./timberline-old\n  timberline drill rack-loss --times 3 --brokers 6 --racks a,b,c\n  timberline drill disk-loss --times 20\n  timberline drill resize --times 4 --partitions 12\n  timberline drill rebuild --size 2GiB --rate 10MB\n  timberline drill force-recover --of cluster\n  timberline drill metadata --times 20\n  timberline drill damage --times 20\n  timberline drill slow-link --mbit 300 --round-trip 30ms\n  timberline drill soak --days 365\n  timberline drill transactions --times 20\n  timberline drill queue --times 20\n  timberline drill restore --times 5\n  timberline drill group-join --consumers 10 --partitions 900\n\nA gap is the longest time between two acknowledgements for one partition within a repetition. With R records per second\nover P partitions, gaps shorter than P/R seconds cannot be detected."
+    after_help = "Examples:\n  timberline drill leader-kill --times 20\n  timberline drill leader-kill --times 200 --partitions 30 --rate 3000 -o json\n  timberline drill leader-kill --times 20 --client 'python3 client.py'\n  timberline drill handoff --times 6\n  timberline drill transfer --times 6 --kill\n  timberline drill roll --times 3 --gap-max 300ms\n  timberline drill roll --times 1 --from ./timberline-old\n  timberline drill rack-loss --times 3 --brokers 6 --racks a,b,c\n  timberline drill disk-loss --times 20\n  timberline drill resize --times 4 --partitions 12\n  timberline drill rebuild --size 2GiB --rate 10MB\n  timberline drill force-recover --of cluster\n  timberline drill metadata --times 20\n  timberline drill damage --times 20\n  timberline drill slow-link --mbit 300 --round-trip 30ms\n  timberline drill soak --days 365\n  timberline drill transactions --times 20\n  timberline drill queue --times 20\n  timberline drill restore --times 5\n  timberline drill regions --times 4\n  timberline drill group-join --consumers 10 --partitions 900\n\nA gap is the longest time between two acknowledgements for one partition within a repetition. With R records per second\nover P partitions, gaps shorter than P/R seconds cannot be detected."
 )]
 pub(crate) struct DrillArgs {
     #[command(subcommand)]
@@ -72,6 +72,7 @@ enum DrillCommand {
     Transactions(transactions::TransactionsArgs),
     Queue(queue::QueueArgs),
     Restore(restore::RestoreArgs),
+    Regions(restore::RegionsArgs),
     GroupJoin(group::JoinArgs),
     GroupKill(group::KillArgs),
     CoordinatorKill(group::CoordinatorArgs),
@@ -260,6 +261,7 @@ pub(crate) async fn run(args: DrillArgs) -> Result<(), Failure> {
         DrillCommand::Queue(args) => queue::run(args).await,
         DrillCommand::Transactions(args) => transactions::run(args).await,
         DrillCommand::Restore(args) => restore::run(args).await,
+        DrillCommand::Regions(args) => restore::run_regions(args).await,
         DrillCommand::GroupJoin(args) => group::join(args).await,
         DrillCommand::GroupKill(args) => group::kill(args).await,
         DrillCommand::CoordinatorKill(args) => group::coordinator(args).await,

@@ -111,6 +111,7 @@ fn run(command: cli::Command) -> Result<(), Failure> {
         Command::Transaction(args) => runtime::run(Box::pin(transaction::run(args))),
         Command::Cluster(args) => runtime::run(Box::pin(cluster::run(args))),
         Command::Backup(args) => runtime::run(Box::pin(backup::run(args))),
+        Command::Standby(args) => runtime::run(Box::pin(backup::standby::run(args))),
         Command::Branch(args) => runtime::run(Box::pin(dev::branch::run(args))),
         Command::Mirror(args) => runtime::run(Box::pin(mirror::run(args))),
         Command::Partition(args) => runtime::run(Box::pin(partition::run(args))),

@@ -36,6 +36,7 @@ const PAGES: &[(&str, &str)] = &[
     page!("TierDeletionsFail"),
     page!("TierConflict"),
     page!("BackupOld"),
+    page!("StandbyBehind"),
     page!("TaskFails"),
     page!("BrokerWarning"),
     page!("ProduceP99"),

@@ -15,6 +15,7 @@ pub(crate) mod queues;
 pub(crate) mod redrive;
 pub(crate) mod registry;
 pub(crate) mod restore;
+pub(crate) mod standby;
 pub(crate) mod tier;
 pub(crate) mod transactions;
 
@@ -72,6 +73,7 @@ pub use restore::{
     ClusterRestore, PlannedTopic, PointChoice, Restore, RestorePlan, RestoreRequest, RestoreStatus,
     Rollback, SavedPosition, SavedPositions, TopicRestore,
 };
+pub use standby::{Failover, RoleState, RoleStatus};
 pub use tier::{
     AdoptedStore, BrokerStoreReport, STORE_LEVEL, StoreCheck, StoreReport, TIER_LEVEL, TierDamage,
     TierReport,

@@ -27,6 +27,7 @@ use timberline_proto::v1::metadata_service_client::MetadataServiceClient;
 use timberline_proto::v1::producer_service_client::ProducerServiceClient;
 use timberline_proto::v1::queue_service_client::QueueServiceClient;
 use timberline_proto::v1::registry_service_client::RegistryServiceClient;
+use timberline_proto::v1::standby_service_client::StandbyServiceClient;
 use timberline_proto::v1::tier_service_client::TierServiceClient;
 use timberline_proto::v1::transaction_service_client::TransactionServiceClient;
 use timberline_proto::{pieces, v1};
@@ -283,6 +284,10 @@ impl Connection {
 
     pub(crate) fn copy(&self) -> CopyServiceClient<Connection> {
         CopyServiceClient::with_origin(self.clone(), self.origin.clone())
+    }
+
+    pub(crate) fn standby(&self) -> StandbyServiceClient<Connection> {
+        StandbyServiceClient::with_origin(self.clone(), self.origin.clone())
     }
 
     pub(crate) fn backup(&self) -> BackupServiceClient<Connection> {

@@ -65,6 +65,10 @@ reasons! {
     Overloaded = "OVERLOADED", ResourceExhausted, true, "Retry after the delay given in the error.";
     /// The disk is full. The broker rejects writes but still serves reads.
     StorageFull = "STORAGE_FULL", ResourceExhausted, true, "Free space on the data directory's disk or shorten retention. Writes then resume automatically.";
+    /// The cluster accepts no writes, because it is a standby, is handing its role over or has been replaced.
+    ClusterReadOnly = "CLUSTER_READ_ONLY", Unavailable, true, "Connect to the primary cluster; see `timberline standby status`.";
+    /// The cluster's role as a primary or standby does not permit the request.
+    WrongRole = "WRONG_ROLE", FailedPrecondition, false, "Nothing was changed. See `timberline standby status`.";
     /// A disk write failed. After a failed sync, the data directory is read-only until the broker
     /// restarts.
     StoragePoisoned = "STORAGE_POISONED", Unavailable, true, "Check the disk, and restart the broker if `timberline cluster health` recommends it. Reads are still served.";

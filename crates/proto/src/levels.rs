@@ -56,3 +56,6 @@ pub const WRITE_CACHING_LEVEL: u32 = 19;
 
 /// The level from which racks can be chosen to lead.
 pub const LEADER_RACKS_LEVEL: u32 = 20;
+
+/// The level from which a cluster can have or be a standby.
+pub const STANDBY_LEVEL: u32 = 21;

@@ -103,6 +103,11 @@ pub trait Host {
         false
     }
 
+    /// Whether the cluster's role forbids new records in the partition.
+    fn is_read_only(&self, _partition: &Self::Partition) -> bool {
+        false
+    }
+
     /// Whether a majority of the brokers has agreed on the time.
     fn has_agreed_time(&self) -> bool {
         true

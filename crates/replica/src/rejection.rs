@@ -60,6 +60,8 @@ pub enum Rejection {
     },
     /// The partition is still being restored.
     Loading,
+    /// The cluster is not a primary.
+    ReadOnly,
     /// A delay would count from, or be checked against, a time that may be wrong.
     TimeUnknown,
     /// The leader of a delay topic has yet to count its waiting records.
@@ -108,7 +110,7 @@ impl Rejection {
             Rejection::Released | Rejection::Poisoned(_) | Rejection::Stopping => true,
             Rejection::Loading | Rejection::TimeUnknown | Rejection::RoomUnknown => true,
             Rejection::Transaction(_, TransactionFault::Outside) => false,
-            Rejection::Transaction(..) | Rejection::DiskFull(_) => true,
+            Rejection::Transaction(..) | Rejection::DiskFull(_) | Rejection::ReadOnly => true,
             Rejection::Sequence(..) | Rejection::Record(_) => false,
             Rejection::OutOfRange { .. }
             | Rejection::OffsetMismatch { .. }

@@ -6,10 +6,12 @@
 //!
 //! `pack` writes packs, `archive` lists, writes and reads points, `saved` reads and replays one log
 //! of a point, and `retained` decides what expiry may delete. `list` chooses a point, and `inventory`
-//! checks that its objects exist. `barrier` makes the cuts consistent.
+//! checks that its objects exist. `barrier` makes the cuts consistent. `follower` keeps up with
+//! another cluster's points.
 
 mod archive;
 mod barrier;
+mod follower;
 mod format;
 mod inventory;
 mod list;
@@ -19,6 +21,7 @@ mod saved;
 
 pub use archive::{Archive, Checked, Cursor, Point};
 pub use barrier::{Barrier, BarrierFailure, Pause, Resumed};
+pub use follower::Follower;
 pub use format::{CorruptRange, PackRef, PointId, PointInfo, PointStatus, SavedTopic};
 pub use inventory::{Inventory, Loss};
 pub use list::{Choice, PointList};

@@ -59,6 +59,11 @@ pub trait Store: Send + Sync {
     /// Lists all objects below a directory, in any order.
     fn list(&self, directory: &str) -> BoxStream<'_, Result<Listed>>;
 
+    /// Like [`Store::list`], but may omit the objects whose names sort before `start`.
+    fn list_from(&self, directory: &str, _start: &str) -> BoxStream<'_, Result<Listed>> {
+        self.list(directory)
+    }
+
     /// Lists the last parts of the names of a directory's subdirectories.
     ///
     /// # Errors

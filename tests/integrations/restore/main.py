@@ -60,6 +60,10 @@ class Loss(NamedTuple):
     sums: list[Sum]
 
 
+def is_ready(cluster: Cluster) -> bool:
+    return cluster.run("standby", "status").returncode == 0
+
+
 class Scenario(contextlib.ExitStack):
     def __init__(self, directory: Path, store: Store) -> None:
         super().__init__()
@@ -95,6 +99,37 @@ class Scenario(contextlib.ExitStack):
         self.finish(application, numbers)
         for log in self.directory.rglob("*.log"):
             check("panicked at" not in log.read_text(errors="replace"), f"{log} reports a panic")
+
+    def run_regions(self) -> None:
+        """Fails over to a standby, and switches back once the first cluster has returned."""
+        self.store.start()
+        first, second = self.start_cluster("first"), self.start_cluster("second")
+        first.create_topic(INPUT, 3, {})
+        first.create_topic(OUTPUT, 3, {})
+        first.command("backup", "create")
+        url = second.query("standby", "follow", first.query("standby", "status")["url"])["url"]
+        first.command("standby", "register", url)
+        application = self.start_application(first)
+        application.start_input()
+        loss, read_ms = Loss("", read_input(first), read_output(first)), time.time() * 1000
+        wait_for("a verified point", lambda: is_ready(second) and second.query("standby", "status")["verified_point"]["time_ms"] > read_ms)
+        time.sleep(random.uniform(0, MAX_LOSS_DELAY_S))
+        application.check_running()
+        first.kill(*first.brokers)
+        application.close()
+        second.command("standby", "failover", "--yes")
+        application, _ = self.resume(second, loss)
+        application.start_input()
+        first.start()
+        wait_for("the standby", lambda: is_ready(first) and is_ready(second))
+        application.check_running()
+        second.command("standby", "switchover", "--yes")
+        application.close()
+        # The former primary still serves everything that it has committed.
+        loss = Loss("", read_input(second), read_output(second))
+        for name in ("state", "produce", "sums.log"):
+            (first.directory / name).rename(first.directory / f"first-{name}")
+        self.finish(*self.resume(first, loss))
 
     def lose(self, application: Application) -> Loss:
         """Kills all brokers at a random moment while the application processes new input, and deletes their disks."""
@@ -160,7 +195,7 @@ class Scenario(contextlib.ExitStack):
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="tests/integrations/restore/run")
-    parser.add_argument("test", choices=("short", "s3", "hdfs"))
+    parser.add_argument("test", choices=("short", "s3", "hdfs", "regions"))
     parser.add_argument("--losses", type=int, metavar="N", help="how many clusters to lose (default: 10 for s3, otherwise 1)")
     options = parser.parse_args()
     if options.losses is not None and options.losses < 1:
@@ -169,7 +204,10 @@ def main() -> int:
     directory, start = Path(tempfile.mkdtemp(prefix=f"restore-{options.test}-")), time.monotonic()
     try:
         with Scenario(directory, (Hdfs if options.test == "hdfs" else S3)(directory / "store")) as scenario:
-            scenario.run(losses)
+            if options.test == "regions":
+                scenario.run_regions()
+            else:
+                scenario.run(losses)
     except Exception:  # noqa: BLE001 (the directory is reported for any error)
         print(f"{traceback.format_exc()}FAILED: {options.test}; logs and backups: {directory}", file=sys.stderr)
         return 1

@@ -161,6 +161,8 @@ def query(url, begin, end, tiered):
                 continue
             count += 1
             values = numbers(ask(url, "query_range", query=filled(expr), start=begin, end=end, step=1)["result"])
+            if "timberline_standby_" in expr:  # the cluster is no standby
+                continue
             if not values:
                 empty.append(f"{path.name}: {title}: no data: {filled(expr)}")
             elif max(values) > 0:

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use timberline_node::{Operation, Overview, Resource};
 use timberline_proto::error::ApiError;
-use timberline_proto::v1::{ListRestorePointsRequest, ListRestoresRequest};
+use timberline_proto::v1::{DescribeRoleRequest, ListRestorePointsRequest, ListRestoresRequest};
 
 use super::{Console, health};
 
@@ -13,6 +13,18 @@ const LISTED_MAX: usize = 50;
 const STORE_TASKS: [&str; 4] = ["store", "tiering", "backup", "restore"];
 
 pub(super) async fn page(console: &Console, cluster: &Overview) -> Result<Value, ApiError> {
+    // The controller may be of an earlier release.
+    let role = cluster.call(DescribeRoleRequest {}).await.ok();
+    let role = role.and_then(|response| response.status);
+    let role = role.filter(|role| !role.peer_url.is_empty()).map(|role| {
+        let state = role.state().as_str_name().trim_start_matches("ROLE_STATE_");
+        json!({
+            "state": state.to_lowercase(),
+            "peer_url": role.peer_url,
+            "loss_ms": role.loss_ms,
+            "problems": role.problems,
+        })
+    });
     let (listed, restores) = tokio::try_join!(
         cluster.call(ListRestorePointsRequest {}),
         cluster.call(ListRestoresRequest {})
@@ -60,6 +72,7 @@ pub(super) async fn page(console: &Console, cluster: &Overview) -> Result<Value,
         "me": cluster.me(),
         "url": listed.url,
         "problem": listed.problem,
+        "role": role,
         "may_change": cluster.may(Operation::Alter, Resource::Cluster),
         "brokers": Value::from_iter(brokers),
         "points": Value::from_iter(points),

@@ -37,6 +37,7 @@ use timberline_proto::v1::metadata_service_server::MetadataService;
 use timberline_proto::v1::producer_service_server::ProducerService;
 use timberline_proto::v1::queue_service_server::QueueService;
 use timberline_proto::v1::registry_service_server::RegistryService;
+use timberline_proto::v1::standby_service_server::StandbyService;
 use timberline_proto::v1::tier_service_server::TierService;
 use timberline_proto::v1::transaction_service_server::TransactionService;
 use timberline_proto::v1::*;
@@ -289,6 +290,16 @@ service! {
     resume_retention(ResumeRetentionRequest) -> ResumeRetentionResponse;
     get_saved_positions(GetSavedPositionsRequest) -> GetSavedPositionsResponse;
     list_restores(ListRestoresRequest) -> ListRestoresResponse;
+}
+
+service! {
+    StandbyService:
+    describe_role(DescribeRoleRequest) -> DescribeRoleResponse;
+    follow_primary(FollowPrimaryRequest) -> FollowPrimaryResponse;
+    register_standby(RegisterStandbyRequest) -> RegisterStandbyResponse;
+    fail_over(FailOverRequest) -> FailOverResponse;
+    switch_over(SwitchOverRequest) -> SwitchOverResponse;
+    detach_cluster(DetachClusterRequest) -> DetachClusterResponse;
 }
 
 service! {

@@ -14,6 +14,7 @@ use timberline_proto::v1::metadata_service_server::MetadataServiceServer;
 use timberline_proto::v1::producer_service_server::ProducerServiceServer;
 use timberline_proto::v1::queue_service_server::QueueServiceServer;
 use timberline_proto::v1::registry_service_server::RegistryServiceServer;
+use timberline_proto::v1::standby_service_server::StandbyServiceServer;
 use timberline_proto::v1::tier_service_server::TierServiceServer;
 use timberline_proto::v1::transaction_service_server::TransactionServiceServer;
 use tokio::task::JoinHandle;
@@ -71,6 +72,7 @@ pub(crate) fn serve(
         )
         .add_service(QueueServiceServer::new(services.clone()).max_decoding_message_size(receive))
         .add_service(CopyServiceServer::new(services.clone()).max_decoding_message_size(receive))
+        .add_service(StandbyServiceServer::new(services.clone()).max_decoding_message_size(receive))
         .add_service(BackupServiceServer::new(services.clone()).max_decoding_message_size(receive))
         .add_service(
             RegistryServiceServer::new(services.clone()).max_decoding_message_size(receive),

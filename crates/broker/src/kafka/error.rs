@@ -46,7 +46,9 @@ pub(super) fn code(error: &ApiError) -> Code {
             Code::InvalidReplicationFactor
         }
         Reason::UnknownBroker => Code::InvalidReplicaAssignment,
-        Reason::BrokerState | Reason::ReassignmentInProgress => Code::PolicyViolation,
+        Reason::BrokerState | Reason::ReassignmentInProgress | Reason::WrongRole => {
+            Code::PolicyViolation
+        }
         Reason::RecordTooLarge | Reason::MessageTooLarge => Code::MessageTooLarge,
         Reason::InvalidArgument if error.field.as_deref() == Some("timestamp") => {
             Code::InvalidTimestamp
@@ -61,7 +63,7 @@ pub(super) fn code(error: &ApiError) -> Code {
         Reason::ProducerFenced => Code::InvalidProducerEpoch,
         Reason::UnknownProducer => Code::OutOfOrderSequenceNumber,
         // The transaction has just ended. The client learns the outcome when it retries.
-        Reason::NotInTransaction => Code::NotEnoughReplicas,
+        Reason::NotInTransaction | Reason::ClusterReadOnly => Code::NotEnoughReplicas,
         Reason::InvalidTransactionState => Code::InvalidTxnState,
         Reason::ConcurrentTransactions => Code::ConcurrentTransactions,
         Reason::UnknownTransactionalId => Code::InvalidProducerIdMapping,
@@ -117,6 +119,7 @@ pub(super) fn is_unavailable(error: &ApiError) -> bool {
                 | Reason::PeerUnreachable
                 | Reason::WrongReceiver
                 | Reason::DirectoryIsOlder
+                | Reason::ClusterReadOnly
                 | Reason::StorageFull
                 | Reason::StoragePoisoned
                 | Reason::TierUnavailable

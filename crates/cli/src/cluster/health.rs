@@ -1,13 +1,19 @@
 //! `timberline cluster health`. Problems make a cluster unhealthy; warnings do not.
 
+use std::time::Duration;
+
 use clap::Args;
 use serde_json::{Value, json};
 use timberline_client::{ClusterHealth, ClusterStatus, TaskState};
+use tokio::time::timeout;
 
+use crate::backup::standby;
 use crate::connect::AdminArgs;
 use crate::failure::{Failure, cause_of};
 use crate::output::{columns, key_values, print};
 use crate::values::count;
+
+const ROLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Check leaders, replicas, rack placement and background tasks (exit code 3 if unhealthy).
 #[derive(Debug, Args)]
@@ -163,9 +169,19 @@ pub(crate) fn value(health: &ClusterHealth) -> Value {
 }
 
 pub(super) async fn run(args: &HealthArgs) -> Result<(), Failure> {
-    let health = args.common.admin().await?.cluster_health().await?;
-    let (status, warnings) = (&health.status, warnings(&health));
-    print(args.common.output, &value(&health), || {
+    let admin = args.common.admin().await?;
+    let health = admin.cluster_health().await?;
+    let (status, warnings, mut value) = (&health.status, warnings(&health), value(&health));
+    // Only the controller knows the role, and reports its problems as warnings.
+    let role = match status.cluster.controller_id {
+        Some(_) => timeout(ROLE_TIMEOUT, admin.describe_role()).await.ok(),
+        None => None,
+    };
+    let role = role.and_then(Result::ok).filter(|at| at.peer_url.is_some());
+    if let Some(role) = &role {
+        value["standby"] = standby::value(role);
+    }
+    print(args.common.output, &value, || {
         let survives = match status.rack_loss_survivable {
             true => "every partition keeps a majority",
             false => "some partitions lose their majority",
@@ -176,6 +192,9 @@ pub(super) async fn run(args: &HealthArgs) -> Result<(), Failure> {
             ("loss of a rack", survives.to_owned()),
             ("as seen by", seen_by),
         ]);
+        if let Some(role) = &role {
+            text.push_str(&format!("  role: {}\n", standby::summary(role)));
+        }
         for problem in &health.problems {
             text.push_str(&format!("  {}\n", problem.text));
         }

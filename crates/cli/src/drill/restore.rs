@@ -1,8 +1,11 @@
-//! `timberline drill restore`.
+//! `timberline drill restore` and `drill regions`.
 
 use std::time::Duration;
 
 use clap::Args;
+use futures::future::BoxFuture;
+use timberline_workload::OnEvent;
+use timberline_workload::drill::regions;
 use timberline_workload::drill::restore::{self, RestoreOptions, RestoreReport, Restored};
 
 use super::{CommonArgs, DrillDir, print_progress, show};
@@ -21,6 +24,24 @@ use crate::values::parse_duration;
     after_help = "Examples:\n  timberline drill restore --times 5\n  timberline drill restore --times 3 --interval 60s -o json"
 )]
 pub(super) struct RestoreArgs {
+    #[command(flatten)]
+    pipeline: PipelineArgs,
+}
+
+/// Move an exactly-once pipeline between a primary and its standby.
+///
+/// Odd repetitions kill the primary and fail over; the former primary then returns as the standby. Even
+/// ones switch over. Exit code 1 if the pipeline's results do not match its input, or if a switchover
+/// loses a record.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  timberline drill regions --times 4")]
+pub(super) struct RegionsArgs {
+    #[command(flatten)]
+    pipeline: PipelineArgs,
+}
+
+#[derive(Debug, Args)]
+struct PipelineArgs {
     /// Number of repetitions.
     #[arg(short = 'n', long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     times: u64,
@@ -34,7 +55,20 @@ pub(super) struct RestoreArgs {
     place: CommonArgs,
 }
 
+type Drill = for<'a> fn(
+    &'a RestoreOptions,
+    OnEvent<'a, Restored>,
+) -> BoxFuture<'a, timberline_workload::Result<RestoreReport>>;
+
 pub(super) async fn run(args: RestoreArgs) -> Result<(), Failure> {
+    run_pipeline(args.pipeline, restore::run).await
+}
+
+pub(super) async fn run_regions(args: RegionsArgs) -> Result<(), Failure> {
+    run_pipeline(args.pipeline, regions::run).await
+}
+
+async fn run_pipeline(args: PipelineArgs, drill: Drill) -> Result<(), Failure> {
     let drill_dir = DrillDir::new(args.place.dir.clone())?;
     let output = args.place.output;
     let options = RestoreOptions {
@@ -52,7 +86,7 @@ pub(super) async fn run(args: RestoreArgs) -> Result<(), Failure> {
             event.lost.as_millis()
         ));
     };
-    let report = match until_signal(restore::run(&options, Box::new(progress))).await? {
+    let report = match until_signal(drill(&options, Box::new(progress))).await? {
         Ok(report) => report,
         Err(error) => return Err(drill_dir.keep_for(error.into())),
     };

@@ -343,6 +343,7 @@ fn the_walkthroughs_run_one_after_another() {
         "operating/backup",
         "using/schema-registry",
         "using/delays",
+        "operating/regions",
     ] {
         let page = std::fs::read_to_string(docs.join(format!("{name}.md"))).unwrap();
         let blocks = page.split("\n## ").nth(1).unwrap().split("```sh\n").skip(1);
@@ -352,7 +353,9 @@ fn the_walkthroughs_run_one_after_another() {
     let up = format!("dev up --base-port {port}");
     let script = script
         .replace(":7071", &format!(":{port}"))
-        .replace("dev up", &up);
+        .replace("7171", &base_port().to_string())
+        .replace("dev up", &up)
+        .replace(&format!("{up} --base-port"), "dev up --base-port");
     let dir = tempfile::tempdir().unwrap();
     let program = Path::new(env!("CARGO_BIN_EXE_timberline"));
     let path = std::env::var("PATH").unwrap();
@@ -385,6 +388,8 @@ fn the_walkthroughs_run_one_after_another() {
         "100000\n3 brokers are down",
         "1\n2\n3\n",
         "later\n",
+        "continues from restore point",
+        "replaced at",
         r#"{"id":1}"#,
     ] {
         assert!(ran.out.contains(output), "{output}: {ran:?}");

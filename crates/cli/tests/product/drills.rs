@@ -85,6 +85,14 @@ fn an_exactly_once_pipeline_continues_after_each_restore() {
     assert!(report["records"].as_u64().unwrap() > 0, "{report}");
 }
 
+#[test]
+#[ignore = "slow"]
+fn an_exactly_once_pipeline_continues_after_a_failover_and_a_switchover() {
+    let report = drill(&["regions", "-n", "2"]);
+    assert_eq!(report["times"], 2, "{report}");
+    assert!(report["records"].as_u64().unwrap() > 0, "{report}");
+}
+
 /// Resource use does not grow after the first day.
 #[test]
 #[ignore = "slow"]

@@ -219,6 +219,26 @@ pub struct RestorePlan {
     pub notes: Vec<String>,
 }
 
+pub(crate) fn plan_of(plan: v1::RestorePlan) -> RestorePlan {
+    let topics = plan.topics.into_iter().map(|topic| PlannedTopic {
+        name: topic.name,
+        partitions: topic.partitions,
+        replication_factor: topic.replication_factor,
+        offsets: topic.offsets,
+        bytes: topic.bytes,
+    });
+    RestorePlan {
+        point: point_of(plan.point),
+        source_cluster_id: plan.source_cluster_id,
+        age_ms: plan.age_ms,
+        topics: topics.collect(),
+        users: plan.users,
+        acls: plan.acls,
+        quotas: plan.quotas,
+        notes: plan.notes,
+    }
+}
+
 /// A topic in a [`RestorePlan`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -275,23 +295,7 @@ impl Admin {
                 plan_restore,
                 v1::PlanRestoreRequest { request }
             );
-            let topics = plan.topics.into_iter().map(|topic| PlannedTopic {
-                name: topic.name,
-                partitions: topic.partitions,
-                replication_factor: topic.replication_factor,
-                offsets: topic.offsets,
-                bytes: topic.bytes,
-            });
-            Ok(RestorePlan {
-                point: point_of(plan.point),
-                source_cluster_id: plan.source_cluster_id,
-                age_ms: plan.age_ms,
-                topics: topics.collect(),
-                users: plan.users,
-                acls: plan.acls,
-                quotas: plan.quotas,
-                notes: plan.notes,
-            })
+            Ok(plan_of(plan))
         })
     }
 

@@ -216,7 +216,7 @@ fn is_sequence_error(error: &ApiError) -> bool {
 /// for example, may already have replicated the batch.
 fn is_definitely_unwritten(error: &ApiError) -> bool {
     match error.reason {
-        Some(Reason::Overloaded | Reason::StorageFull) => true,
+        Some(Reason::Overloaded | Reason::StorageFull | Reason::ClusterReadOnly) => true,
         Some(reason) => !reason.is_retriable(),
         None => false,
     }

@@ -57,6 +57,7 @@ pub(crate) async fn pause(backup: &Backup, request: pb::PauseRequest) -> Result<
     *backup.attempt.lock() = Some(Attempt {
         nonce: request.nonce,
         began: Instant::now(),
+        is_last: request.is_last,
         gate: Arc::clone(&gate),
         cuts: Vec::new(),
     });
@@ -90,15 +91,17 @@ pub(crate) async fn resume(
 ) -> Result<(pb::ResumeResponse, Option<u64>), ApiError> {
     let replicas = &*backup.replicas;
     let nonce = request.nonce;
-    let take =
-        |attempt: &mut Attempt| (Arc::clone(&attempt.gate), std::mem::take(&mut attempt.cuts));
-    let (gate, cuts) = with_attempt(backup, nonce, take)?;
+    let take = |attempt: &mut Attempt| {
+        let cuts = std::mem::take(&mut attempt.cuts);
+        (Arc::clone(&attempt.gate), attempt.is_last, cuts)
+    };
+    let (gate, is_last, cuts) = with_attempt(backup, nonce, take)?;
     let (is_valid, paused) = gate.open();
     backup
         .pause_us
         .store(paused.as_micros() as u64, Ordering::Relaxed);
     let confirmed = match is_valid {
-        true => confirm(replicas, gate.pause(), cuts).await,
+        true => confirm(replicas, gate.pause(), is_last, cuts).await,
         false => Ok(Vec::new()),
     };
     if !is_valid || confirmed.is_err() {
@@ -138,6 +141,7 @@ pub(crate) fn abandon(backup: &Backup, request: pb::ResumeRequest) {
 async fn confirm(
     replicas: &LocalReplicas,
     pause: Pause,
+    is_last: bool,
     mut cuts: Vec<LogCut>,
 ) -> Result<Vec<LogCut>, ApiError> {
     cuts.retain(|cut| {
@@ -146,9 +150,17 @@ async fn confirm(
             || topic.is_some_and(|topic| is_backed_up(&topic.name))
     });
     for LogCut {
-        partition, bounds, ..
+        partition,
+        bounds,
+        is_settled,
+        ..
     } in &cuts
     {
+        if is_last && !is_settled && partition.replica != METADATA_REPLICA {
+            let name = replicas.topology.topic_name(partition.topic);
+            let number = partition.number;
+            return Err(failed(format!("{name}/{number} is still being written")));
+        }
         let Some(restored) = &partition.restored else {
             continue;
         };

@@ -233,9 +233,10 @@ async fn expire(controller: &Controller, backup: &Backup) -> Result<(), String> 
     let newest = catalog.newest().or(points.last()).filter(|_| !is_off);
     let candidates = &points
         [..points.partition_point(|at| newest.is_none_or(|newest| at.number < newest.number))];
+    let needed = super::standby::first_needed_point(backup);
     let mut old = candidates
         .iter()
-        .filter(|point| ages.is_over(point.time_ms, retention_ms));
+        .filter(|point| point.number < needed && ages.is_over(point.time_ms, retention_ms));
     let Some(last) = old.clone().next_back().map(|point| point.number) else {
         return Ok(());
     };

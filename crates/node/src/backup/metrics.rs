@@ -23,7 +23,8 @@ pub(crate) fn write(backup: &Backup, text: &mut Text) {
             partitions.iter().map(|at| at.pending_bytes).sum::<u64>(),
         );
     }
-    if !backup.is_on() {
+    super::standby::write_metrics(backup, text);
+    if !backup.is_on() || !backup.is_primary() {
         return;
     }
     let catalog = std::sync::Arc::clone(replicas.metadata.table().backup());

@@ -10,7 +10,8 @@
 //!
 //! `schedule` decides when, `take` is the controller's part, `cuts` that of each broker, and `expiry`
 //! deletes. `horizon` tells the sweeps what to keep. `verify` checks the points, and `history` finds
-//! those that a rollback has abandoned. This module has the state that they share.
+//! those that a rollback has abandoned. `standby` pairs two clusters. This module has the state that
+//! they share.
 
 pub(crate) mod cuts;
 mod expiry;
@@ -19,6 +20,7 @@ pub(crate) mod horizon;
 pub(crate) mod metrics;
 pub(crate) mod restore;
 mod schedule;
+pub(crate) mod standby;
 mod take;
 pub(crate) mod verify;
 
@@ -54,6 +56,8 @@ const KEPT_POINTS_MAX: usize = 256;
 pub(crate) struct Attempt {
     pub(crate) nonce: u64,
     pub(crate) began: Instant,
+    /// See [`Options::is_last`].
+    pub(crate) is_last: bool,
     pub(crate) gate: Arc<Gate>,
     pub(crate) cuts: Vec<LogCut>,
 }
@@ -156,6 +160,8 @@ pub(crate) struct Backup {
     pub(crate) repairs: Mutex<Option<Arc<Repairs>>>,
     /// On the controller: damage that `backup verify` has found since the last check.
     pub(crate) reported: Mutex<Vec<pb::PointDamage>>,
+    /// On the controller: what it knows about the other cluster of a pair.
+    pub(crate) standby: standby::Standby,
     /// Why a restored replica could not be loaded.
     pub(crate) load_errors: Mutex<HashMap<ReplicaId, timberline_proto::error::ApiError>>,
 }
@@ -180,6 +186,7 @@ impl Backup {
             copied_ms: Mutex::default(),
             repairs: Mutex::default(),
             reported: Mutex::default(),
+            standby: standby::Standby::new(config),
             load_errors: Mutex::default(),
         }
     }
@@ -194,6 +201,11 @@ impl Backup {
         self.settings.enable
             && self.replicas.tier.store.is_some()
             && self.replicas.metadata.table().feature_level() >= BACKUP_LEVEL
+    }
+
+    /// Whether the cluster accepts writes, so that new points are useful.
+    pub(crate) fn is_primary(&self) -> bool {
+        role::state(self.replicas.metadata.table().role()) == v1::RoleState::Primary
     }
 
     /// Whether restore points exist or are being taken, so that deletions must consider them.
@@ -248,6 +260,10 @@ pub(crate) fn start(
         lifecycle.spawn("backup-verify", |task| {
             let (controller, backup) = handles();
             async move { verify::run(&controller, &backup, &task).await }
+        }),
+        lifecycle.spawn("standby", |task| {
+            let (controller, backup) = handles();
+            async move { standby::run(&controller, &backup, &task).await }
         }),
     ];
     if backup.settings.enable {

@@ -1,7 +1,7 @@
 //! Restores clusters and topics from restore points.
 //!
 //! One metadata command (`command`) creates the topics from a point (`source`), with some `differences`.
-//! `plan` prepares and commits it, for each `kind` of restore.
+//! `plan` prepares and commits it, for each `kind` of restore, and `promotion` for a standby.
 //! Each leader then completes its log (`load`),
 //! and `tiering` copies the uploaded objects. All progress is in the logs, so a restore
 //! continues after any failure. This module collects the progress and records its end.
@@ -12,6 +12,7 @@ mod kind;
 mod load;
 pub(crate) mod plan;
 pub(crate) mod positions;
+pub(super) mod promotion;
 mod source;
 
 use std::collections::{BTreeMap, HashMap, HashSet};

@@ -27,17 +27,22 @@ const STARTUP: Duration = Duration::from_secs(5);
 pub(super) async fn run(controller: &Controller, backup: &Backup, task: &Task) {
     // An attempt may wait for uploads for several intervals.
     let reports = async {
-        let mut failing_since = None;
+        let (mut failing_since, mut primary_since) = (None, None);
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            report(backup, task, &mut failing_since);
+            report(backup, task, &mut failing_since, &mut primary_since);
         }
     };
     tokio::join!(take_when_due(controller, backup), reports);
 }
 
 /// All brokers report overdue points, because backup may be off on the controller.
-fn report(backup: &Backup, task: &Task, failing_since: &mut Option<Instant>) {
+fn report(
+    backup: &Backup,
+    task: &Task,
+    failing_since: &mut Option<Instant>,
+    primary_since: &mut Option<Instant>,
+) {
     let (replicas, uptime) = (&backup.replicas, backup.started.elapsed());
     let catalog = Arc::clone(replicas.metadata.table().backup());
     let newest = catalog.newest_intact();
@@ -55,6 +60,13 @@ fn report(backup: &Backup, task: &Task, failing_since: &mut Option<Instant>) {
         .as_ref()
         .map(|_| failing_since.unwrap_or_else(Instant::now));
     let is_overdue = age > WARNING_INTERVALS * interval + WARNING_SLACK;
+    if !backup.is_primary() {
+        *primary_since = Some(Instant::now());
+        return task.works();
+    }
+    let uptime = primary_since.map_or(uptime, |since| since.elapsed());
+    // The points from before a promotion are old by design.
+    let is_overdue = is_overdue && (primary_since.is_none() || uptime > WARNING_SLACK);
     if let Some(reason) = why_disabled(backup).filter(|_| uptime > STARTUP) {
         task.fails(format!("no restore points are taken: {reason}"));
     } else if is_overdue && (is_controller || uptime > WARNING_SLACK) {
@@ -84,13 +96,15 @@ async fn take_when_due(controller: &Controller, backup: &Backup) {
         let now_ms = replicas.clock.now_ms();
         let (age, is_ours) = (
             newest.map_or(Duration::ZERO, |point| age_of(&point, now_ms)),
-            backup.is_on() && controller.metadata.is_controller(),
+            backup.is_on() && backup.is_primary() && controller.metadata.is_controller(),
         );
         if !is_ours {
             replicas.tier.set_point_error(None);
         }
         // A point from the future does not postpone the next one.
+        let first_point = controller.metadata.table().role().first_point;
         let is_recent = age < interval
+            && newest.is_some_and(|point| point.number >= first_point)
             && newest.is_some_and(|point| point.time_ms <= now_ms + interval.as_millis() as i64);
         let is_wanted = || backup.repairs.lock().is_some() || restore::wants_point(backup);
         if !is_ours || is_recent && !is_wanted() {

@@ -12,6 +12,7 @@ use timberline_proto::error::ApiError;
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 use timberline_proto::internal_topics::is_backed_up;
 use timberline_state::metadata::plan::{self, BACKUP_LEVEL};
+use timberline_state::metadata::role;
 use timberline_state::metadata::table::{Table, Topic, id_bytes};
 use timberline_tier::backup::{
     Archive, Barrier, BarrierFailure, PackRef, PointInfo, Resumed, SavedTopic,
@@ -39,6 +40,8 @@ pub(crate) struct Options {
     pub(crate) pin: bool,
     /// Refer to no earlier pack.
     pub(crate) is_full: bool,
+    /// The cluster is read-only, and the point must have everything that it will ever acknowledge.
+    pub(crate) is_last: bool,
 }
 
 /// Why this broker's configuration turns backup off.
@@ -92,6 +95,9 @@ async fn attempt(
     if let Some(reason) = why_disabled(backup) {
         return Err(failed(reason));
     }
+    if !options.is_last {
+        role::check_writable(controller.metadata.table().role())?;
+    }
     let of_tier = |error: Error| failed(error.to_string());
     // The brokers are not paused for a point that cannot be written.
     let identified = &replicas.tier.configured()?.identified;
@@ -131,7 +137,7 @@ async fn attempt(
         packs => packs.map_err(of_tier)?,
     };
     let nonce = Uuid::new_v4().as_u64_pair().1;
-    let cut = cut(controller, backup, nonce, timeouts).await;
+    let cut = cut(controller, backup, (nonce, options.is_last), timeouts).await;
     if cut.is_err() {
         abandon(backup, pb::ResumeRequest { nonce }).await;
     }
@@ -301,7 +307,7 @@ async fn round_trips(backup: &Backup) -> BTreeMap<i32, Duration> {
 async fn cut(
     controller: &Controller,
     backup: &Backup,
-    nonce: u64,
+    (nonce, is_last): (u64, bool),
     timeouts: &mut u32,
 ) -> Result<(Table, Vec<i32>, i64), ApiError> {
     let replicas = &*backup.replicas;
@@ -330,6 +336,7 @@ async fn cut(
         nonce,
         timeout_ms: timeout.as_millis() as u32,
         round_trip_ms: round_trip.as_millis() as u32,
+        is_last,
     };
     let pauses = brokers.iter().map(|broker| {
         let local = cuts::pause(backup, request).boxed();
@@ -390,6 +397,13 @@ async fn resume(
     })
 }
 
+/// A factor that a small standby had to lower returns with the next promotion of a larger one.
+fn saved_factor(topic: &Topic) -> i32 {
+    let actual = topic.min_replica_count() as i32;
+    let lowered = (topic.restore.as_deref()).filter(|restore| restore.granted_factor == actual);
+    lowered.map_or(actual, |restore| restore.wanted_factor.max(actual))
+}
+
 /// The point's own object, and the users.
 fn describe(
     table: &Table,
@@ -402,7 +416,7 @@ fn describe(
         id: id_bytes(topic.id),
         name: topic.name.clone(),
         partitions: topic.partitions.len() as u32,
-        replication_factor: topic.min_replica_count() as u32,
+        replication_factor: saved_factor(topic) as u32,
         config: topic.config.clone().into_iter().collect(),
         origins: (topic.restore.as_deref().filter(|restore| !restore.copied))
             .map(origins)
@@ -415,6 +429,7 @@ fn describe(
         quotas: image.quotas,
         group_configs: image.group_configs,
         retired_schema_id: image.retired_schema_id,
+        producer_id_offset: table.backup().producer_id_offset(),
         ..pb::MetadataImage::default()
     };
     let users = pb::MetadataImage {

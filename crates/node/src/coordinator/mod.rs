@@ -20,11 +20,14 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::internal::ClusterRole;
+use timberline_proto::v1::RoleState;
 use timberline_record::{BatchBuilder, BatchOptions, Limits};
 use timberline_replica::WriteOptions;
 use timberline_runtime::RarePath;
 use timberline_state::groups::topics::Topics;
 use timberline_state::machine::{Now, Runner, StateMachine};
+use timberline_state::metadata::role;
 use tokio::sync::oneshot;
 
 use crate::base::api_errors;
@@ -124,7 +127,10 @@ impl<M: StateMachine> Driver<M> {
     /// # Errors
     /// The reason the state machine must stop.
     pub(crate) fn advance(&mut self) -> Result<Vec<M::Effect>, &'static str> {
-        self.runner.tick(self.now());
+        match self.fires_timers() {
+            true => self.runner.tick(self.now()),
+            false => self.runner.collect(),
+        }
         if self.in_flight.is_none()
             && let Some(batch) = self.runner.next_batch()
         {
@@ -135,6 +141,11 @@ impl<M: StateMachine> Driver<M> {
         Ok(self.runner.released().collect())
     }
 
+    /// A cluster that is not a primary could not record what a timer does.
+    pub(crate) fn fires_timers(&self) -> bool {
+        may_write_soon(&self.host.replicas.topology.role.load())
+    }
+
     fn check_leads(&self) -> Result<(), &'static str> {
         match leads(&self.partition, self.term) {
             true => Ok(()),
@@ -142,11 +153,12 @@ impl<M: StateMachine> Driver<M> {
         }
     }
 
-    /// Appends a batch, retrying while the broker is overloaded.
+    /// Appends a batch, retrying while the broker is overloaded or a switchover may be cancelled.
     fn submit(&self, batch: Vec<Vec<u8>>) -> oneshot::Receiver<Outcome> {
         let (sender, outcome) = oneshot::channel();
         let host = Arc::clone(&self.host);
         let (partition, term) = (Arc::clone(&self.partition), self.term);
+        let first_point = host.replicas.topology.role.load().first_point;
         tokio::spawn(async move {
             let outcome = loop {
                 let error = match append(&host, &partition, &batch) {
@@ -157,8 +169,11 @@ impl<M: StateMachine> Driver<M> {
                     },
                     Err(error) => error,
                 };
-                // Only OVERLOADED guarantees that nothing was written and that a retry may succeed.
-                let again = error.reason == Some(Reason::Overloaded);
+                // Only these guarantee that nothing was written and that a retry may succeed.
+                let again = match error.reason {
+                    Some(Reason::ClusterReadOnly) => resumes_writing(&host, first_point).await,
+                    reason => reason == Some(Reason::Overloaded),
+                };
                 if !again || !leads(&partition, term) || sender.is_closed() {
                     break Err(Box::new(error));
                 }
@@ -213,7 +228,9 @@ impl<M: StateMachine> Driver<M> {
     fn log_rejection(&self, error: &ApiError) {
         let number = self.partition.number;
         match error.reason {
-            Some(Reason::NotLeader | Reason::NoLeader | Reason::Draining) => {
+            Some(
+                Reason::NotLeader | Reason::NoLeader | Reason::Draining | Reason::ClusterReadOnly,
+            ) => {
                 tracing::debug!(partition = number, %error, "a state machine's batch was rejected");
             }
             _ => {
@@ -221,6 +238,21 @@ impl<M: StateMachine> Driver<M> {
             }
         }
     }
+}
+
+/// Whether the cluster is a primary, or in a switchover that may be cancelled.
+fn may_write_soon(role: &ClusterRole) -> bool {
+    role.switchover.is_some() || role::state(role) == RoleState::Primary
+}
+
+/// Waits briefly for a change of the metadata, so that clients of a read-only cluster cannot restart its
+/// state machines continuously. Returns whether it may continue the history that began at `first_point`.
+async fn resumes_writing(host: &Host, first_point: u64) -> bool {
+    const WAIT_MAX: Duration = Duration::from_secs(2);
+    let mut revisions = host.replicas.metadata.revisions();
+    let _ = tokio::time::timeout(WAIT_MAX, revisions.changed()).await;
+    let role = host.replicas.topology.role.load();
+    may_write_soon(&role) && role.first_point == first_point
 }
 
 /// Whether the local replica is still the leader in `term`.

@@ -269,11 +269,11 @@ async fn serve<S: Service>(
             Err(reason) => return reason,
         }
         let now_ms = driver.now().mono_ms;
-        let mut deadline_ms = driver
-            .runner
-            .deadline_ms()
-            .min(damage_check_ms)
-            .max(now_ms + 1);
+        let timer_ms = match driver.fires_timers() {
+            true => driver.runner.deadline_ms(),
+            false => u64::MAX,
+        };
+        let mut deadline_ms = timer_ms.min(damage_check_ms).max(now_ms + 1);
         if S::has_timeouts(driver.runner.machine()) {
             // Regular wakeups detect a stall, however far off the next deadline is.
             deadline_ms = deadline_ms.min(now_ms + STALL_MS);

@@ -118,7 +118,9 @@ impl Delays {
                 _ = tokio::time::timeout(TICK, supervise) => {}
                 _ = async { tokio::time::sleep(POLL_INTERVAL).await; revisions.changed().await } => {}
             }
-            task.report(self.problems(running.values()));
+            // The new primary delivers the records of a former one.
+            let is_primary = self.host.replicas.topology.is_primary();
+            task.report(self.problems(running.values()).filter(|_| is_primary));
         }
     }
 

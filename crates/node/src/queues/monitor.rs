@@ -271,7 +271,9 @@ impl Monitor {
             let started = Instant::now();
             Box::pin(self.pass()).await;
             self.workers.prune();
-            task.report(self.latest().iter().find_map(|queue| problem_of(queue)));
+            let problem = self.latest().iter().find_map(|queue| problem_of(queue));
+            let is_primary = self.led.coordinators.host.replicas.topology.is_primary();
+            task.report(problem.filter(|_| is_primary));
             let pause = (started.elapsed() * PAUSE_FACTOR).clamp(self.interval, PAUSE_MAX);
             tokio::time::sleep(pause).await;
         }

@@ -259,6 +259,7 @@ impl PeerCalls {
                 let reason = why_not_configured(&node.backup);
                 Ok(encode(Text(reason.unwrap_or_default())))
             }
+            Inbound::Role((), encode) => Ok(encode((**node.topology.role.load()).clone())),
             Inbound::RestoreProgress((), encode) => {
                 Ok(encode(restore::local_progress(&node.backup)))
             }

@@ -193,6 +193,13 @@ impl Session {
         if !partition.leader_state().committed_in_term {
             return Err(api_errors::end_unknown());
         }
+        // The newest restored records have later terms than in the source, but have not changed.
+        if let Some(restored) = &partition.restored
+            && restored.is_recent_term_of_source(term)
+        {
+            let offset = restored.end;
+            return Ok(Some(EpochEnd { epoch, offset }));
+        }
         let history = node.replicas.tier.lookups().history(&partition);
         let end = blocking(move || history.end_of_term(term)).await?;
         let end = end.map_err(|error| api_errors::from_tier(&error))?;

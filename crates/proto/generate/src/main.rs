@@ -22,6 +22,7 @@ const FILES: &[&str] = &[
     "timberline/v1/copy.proto",
     "timberline/v1/tier.proto",
     "timberline/v1/backup.proto",
+    "timberline/v1/standby.proto",
     "timberline/v1/queue.proto",
     "timberline/v1/registry.proto",
     "timberline/v1/delay.proto",
@@ -35,6 +36,7 @@ const FILES: &[&str] = &[
     "timberline/internal/v1/queues.proto",
     "timberline/internal/v1/registry.proto",
     "timberline/internal/v1/space.proto",
+    "timberline/internal/v1/standby.proto",
     "timberline/internal/v1/store.proto",
     "timberline/internal/v1/transactions.proto",
 ];

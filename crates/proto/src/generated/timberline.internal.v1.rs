@@ -147,6 +147,9 @@ pub struct RestoredFrom {
     /// Producer IDs below this value were issued before the restore.
     #[prost(int64, tag = "3")]
     pub fenced_below: i64,
+    /// From feature level 21: how far new producer IDs are ahead of those that the time alone gives.
+    #[prost(int64, tag = "4")]
+    pub producer_id_offset: i64,
 }
 /// How a topic was restored. Only `copied` and `retention_paused` change.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -182,6 +185,12 @@ pub struct TopicRestore {
     /// From feature level 18: the operation that restores the topic.
     #[prost(bytes = "bytes", tag = "11")]
     pub operation_id: ::prost::bytes::Bytes,
+    /// From feature level 21, after a promotion: the topic's replication factor in the point, and the one
+    /// that this cluster's size has permitted. Restore points have the former until the factor is changed.
+    #[prost(int32, tag = "12")]
+    pub wanted_factor: i32,
+    #[prost(int32, tag = "13")]
+    pub granted_factor: i32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewedTopic {
@@ -235,6 +244,9 @@ pub struct PauseRequest {
     /// The round trip from the controller to the most distant of the paused brokers.
     #[prost(uint32, tag = "3")]
     pub round_trip_ms: u32,
+    /// The cuts are valid only if the logs accept no records, and have committed all that they have.
+    #[prost(bool, tag = "4")]
+    pub is_last: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResumeRequest {
@@ -824,6 +836,70 @@ pub struct AccessDenial {
     #[prost(string, optional, tag = "5")]
     pub host: ::core::option::Option<::prost::alloc::string::String>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClusterRole {
+    /// Counts the changes. At 0, the cluster has never had or been a standby, and is a primary.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    #[prost(enumeration = "super::super::v1::RoleState", tag = "2")]
+    pub state: i32,
+    #[prost(message, optional, tag = "3")]
+    pub peer: ::core::option::Option<RolePeer>,
+    /// This cluster's earlier points are from before it last became a primary.
+    #[prost(uint64, tag = "4")]
+    pub first_point: u64,
+    /// The cluster that this one has last replaced, and the point from which it has continued.
+    #[prost(string, tag = "5")]
+    pub promoted_from: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "6")]
+    pub promoted_at: ::core::option::Option<PointRef>,
+    /// Set during a switchover.
+    #[prost(message, optional, tag = "7")]
+    pub switchover: ::core::option::Option<Switchover>,
+    /// Why the last switchover was cancelled or declined.
+    #[prost(string, tag = "8")]
+    pub cancellation: ::prost::alloc::string::String,
+    /// See `timberline.v1.RoleStatus`.
+    #[prost(message, optional, tag = "9")]
+    pub replaced_at: ::core::option::Option<PointRef>,
+    #[prost(message, optional, tag = "10")]
+    pub saved_point: ::core::option::Option<PointRef>,
+}
+/// The other cluster of a pair.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RolePeer {
+    /// The URL of its store.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub cluster_id: ::prost::alloc::string::String,
+    /// On a standby: the primary's `first_point` when this cluster began to follow.
+    #[prost(uint64, tag = "3")]
+    pub first_point: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Switchover {
+    #[prost(int64, tag = "1")]
+    pub deadline_ms: i64,
+    /// A point with everything that the primary has acknowledged.
+    #[prost(message, optional, tag = "2")]
+    pub last_point: ::core::option::Option<PointRef>,
+    /// The offer is valid only while the standby's role has this revision.
+    #[prost(uint64, tag = "3")]
+    pub standby_revision: u64,
+}
+/// The object `backup/role`. A reader may get an outdated version.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PublishedRole {
+    /// Without the peer's URL.
+    #[prost(message, optional, tag = "1")]
+    pub role: ::core::option::Option<ClusterRole>,
+    #[prost(int64, tag = "2")]
+    pub written_ms: i64,
+    /// On a standby: the newest point of the primary that it has verified.
+    #[prost(message, optional, tag = "3")]
+    pub verified: ::core::option::Option<PointRef>,
+}
 /// The cluster's store is the location that has the marker with this ID.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetStore {
@@ -877,7 +953,7 @@ pub struct MetadataCommand {
     pub request_id: ::prost::alloc::string::String,
     #[prost(
         oneof = "metadata_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36"
     )]
     pub command: ::core::option::Option<metadata_command::Command>,
 }
@@ -965,6 +1041,9 @@ pub mod metadata_command {
         /// Requires feature level 20.
         #[prost(message, tag = "35")]
         SetLeaderRacks(super::LeaderRacks),
+        /// Requires feature level 21. Also pins the point at which the cluster is replaced.
+        #[prost(message, tag = "36")]
+        SetRole(super::ClusterRole),
     }
 }
 /// The racks that should lead, in order of preference.
@@ -1317,6 +1396,14 @@ pub struct RestoreTopics {
     /// From feature level 18.
     #[prost(message, optional, tag = "10")]
     pub operation: ::core::option::Option<Operation>,
+    /// From feature level 21: the restore promotes a standby to this role.
+    #[prost(message, optional, tag = "11")]
+    pub role: ::core::option::Option<ClusterRole>,
+    /// From feature level 21: first removes all ACLs and quotas, and all users except `kept_users`.
+    #[prost(bool, tag = "12")]
+    pub replaces_access: bool,
+    #[prost(string, repeated, tag = "13")]
+    pub kept_users: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// All explicit settings of a group. Without values, the entry is removed.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1465,6 +1552,12 @@ pub struct MetadataImage {
     pub continuous_balancing: bool,
     #[prost(string, repeated, tag = "26")]
     pub leader_racks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Absent until the cluster first has or is a standby.
+    #[prost(message, optional, tag = "27")]
+    pub role: ::core::option::Option<ClusterRole>,
+    /// Only in restore points: `RestoredFrom.producer_id_offset`.
+    #[prost(int64, tag = "28")]
+    pub producer_id_offset: i64,
 }
 /// A partial MetadataCommand, sufficient to recognize a snapshot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

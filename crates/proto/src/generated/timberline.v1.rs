@@ -12061,6 +12061,858 @@ pub mod backup_service_server {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RoleStatus {
+    #[prost(enumeration = "RoleState", tag = "1")]
+    pub state: i32,
+    /// The URL by which another cluster follows or registers this one. Empty without a store.
+    #[prost(string, tag = "2")]
+    pub url: ::prost::alloc::string::String,
+    /// The URL of this cluster's primary or standby. Empty if it has neither.
+    #[prost(string, tag = "3")]
+    pub peer_url: ::prost::alloc::string::String,
+    /// On a standby, the newest point that it has verified. On a primary, the one that its standby has
+    /// last reported.
+    #[prost(message, optional, tag = "4")]
+    pub verified_point: ::core::option::Option<RestorePoint>,
+    /// The age of that point. A failover now would lose at most the writes of this period.
+    #[prost(int64, optional, tag = "5")]
+    pub loss_ms: ::core::option::Option<i64>,
+    /// What keeps the cluster from following, or a switchover or failover from working.
+    #[prost(string, repeated, tag = "6")]
+    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// On a former primary, its point from which the new primary has continued.
+    #[prost(message, optional, tag = "7")]
+    pub replaced_at: ::core::option::Option<RestorePoint>,
+    /// After a failover, the former primary's pinned point with the records that were never copied.
+    #[prost(message, optional, tag = "8")]
+    pub saved_point: ::core::option::Option<RestorePoint>,
+    /// Why the last switchover was cancelled.
+    #[prost(string, tag = "9")]
+    pub cancellation: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DescribeRoleRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DescribeRoleResponse {
+    #[prost(message, optional, tag = "1")]
+    pub status: ::core::option::Option<RoleStatus>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowPrimaryRequest {
+    /// The primary's `tier.url` or a replica of it, optionally followed by `/` and its cluster ID.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowPrimaryResponse {
+    #[prost(message, optional, tag = "1")]
+    pub status: ::core::option::Option<RoleStatus>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegisterStandbyRequest {
+    /// The standby's `RoleStatus.url`.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegisterStandbyResponse {
+    #[prost(message, optional, tag = "1")]
+    pub status: ::core::option::Option<RoleStatus>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FailOverRequest {
+    /// Only describe the failover.
+    #[prost(bool, tag = "1")]
+    pub validate_only: bool,
+    /// Do not restore the users.
+    #[prost(bool, tag = "2")]
+    pub without_users: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FailOverResponse {
+    #[prost(message, optional, tag = "1")]
+    pub plan: ::core::option::Option<RestorePlan>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SwitchOverRequest {
+    /// The switchover is cancelled after this time. 0 means a minute.
+    #[prost(int64, tag = "1")]
+    pub timeout_ms: i64,
+    /// Cancel the running switchover instead, unless the standby has already taken over.
+    #[prost(bool, tag = "2")]
+    pub cancel: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SwitchOverResponse {
+    #[prost(message, optional, tag = "1")]
+    pub status: ::core::option::Option<RoleStatus>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DetachClusterRequest {
+    /// Proceed although the other cluster may accept writes too.
+    #[prost(bool, tag = "1")]
+    pub force: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DetachClusterResponse {
+    #[prost(message, optional, tag = "1")]
+    pub status: ::core::option::Option<RoleStatus>,
+}
+/// Only a primary accepts writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RoleState {
+    Unspecified = 0,
+    Primary = 1,
+    /// A switchover waits until the standby has the last restore point.
+    Frozen = 2,
+    /// A switchover has asked the standby to take over.
+    Offered = 3,
+    /// A switchover is being cancelled, and waits for the standby to confirm that it has not taken over.
+    Withdrawn = 4,
+    /// A failover has replaced this cluster, which is saving its last state.
+    Fenced = 5,
+    Standby = 6,
+}
+impl RoleState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ROLE_STATE_UNSPECIFIED",
+            Self::Primary => "ROLE_STATE_PRIMARY",
+            Self::Frozen => "ROLE_STATE_FROZEN",
+            Self::Offered => "ROLE_STATE_OFFERED",
+            Self::Withdrawn => "ROLE_STATE_WITHDRAWN",
+            Self::Fenced => "ROLE_STATE_FENCED",
+            Self::Standby => "ROLE_STATE_STANDBY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ROLE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "ROLE_STATE_PRIMARY" => Some(Self::Primary),
+            "ROLE_STATE_FROZEN" => Some(Self::Frozen),
+            "ROLE_STATE_OFFERED" => Some(Self::Offered),
+            "ROLE_STATE_WITHDRAWN" => Some(Self::Withdrawn),
+            "ROLE_STATE_FENCED" => Some(Self::Fenced),
+            "ROLE_STATE_STANDBY" => Some(Self::Standby),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod standby_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// `DescribeRole` requires the describe permission on the cluster. The other calls require the alter
+    /// permission and feature level 21, and can be repeated. Any broker accepts them.
+    #[derive(Debug, Clone)]
+    pub struct StandbyServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl StandbyServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> StandbyServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> StandbyServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            StandbyServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        pub async fn describe_role(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DescribeRoleRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeRoleResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.StandbyService/DescribeRole",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.StandbyService", "DescribeRole"));
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
+        }
+        /// Makes this empty cluster a standby.
+        pub async fn follow_primary(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FollowPrimaryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FollowPrimaryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.StandbyService/FollowPrimary",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.StandbyService", "FollowPrimary"),
+                );
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
+        }
+        /// Makes this primary watch its standby, so that it stops when the standby is promoted.
+        pub async fn register_standby(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RegisterStandbyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RegisterStandbyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.StandbyService/RegisterStandby",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.StandbyService", "RegisterStandby"),
+                );
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
+        }
+        /// Promotes this standby, from the newest restore point that it has verified.
+        pub async fn fail_over(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FailOverRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FailOverResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.StandbyService/FailOver",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.StandbyService", "FailOver"));
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
+        }
+        /// Starts handing this primary's role to its standby. `DescribeRole` shows the outcome.
+        pub async fn switch_over(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SwitchOverRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SwitchOverResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.StandbyService/SwitchOver",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.StandbyService", "SwitchOver"));
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
+        }
+        /// Makes this cluster a primary that has no standby.
+        pub async fn detach_cluster(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DetachClusterRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DetachClusterResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.StandbyService/DetachCluster",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.StandbyService", "DetachCluster"),
+                );
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
+        }
+    }
+}
+/// Generated server implementations.
+pub mod standby_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with StandbyServiceServer.
+    #[async_trait]
+    pub trait StandbyService: std::marker::Send + std::marker::Sync + 'static {
+        async fn describe_role(
+            &self,
+            request: tonic::Request<super::DescribeRoleRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeRoleResponse>,
+            tonic::Status,
+        >;
+        /// Makes this empty cluster a standby.
+        async fn follow_primary(
+            &self,
+            request: tonic::Request<super::FollowPrimaryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FollowPrimaryResponse>,
+            tonic::Status,
+        >;
+        /// Makes this primary watch its standby, so that it stops when the standby is promoted.
+        async fn register_standby(
+            &self,
+            request: tonic::Request<super::RegisterStandbyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RegisterStandbyResponse>,
+            tonic::Status,
+        >;
+        /// Promotes this standby, from the newest restore point that it has verified.
+        async fn fail_over(
+            &self,
+            request: tonic::Request<super::FailOverRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FailOverResponse>,
+            tonic::Status,
+        >;
+        /// Starts handing this primary's role to its standby. `DescribeRole` shows the outcome.
+        async fn switch_over(
+            &self,
+            request: tonic::Request<super::SwitchOverRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SwitchOverResponse>,
+            tonic::Status,
+        >;
+        /// Makes this cluster a primary that has no standby.
+        async fn detach_cluster(
+            &self,
+            request: tonic::Request<super::DetachClusterRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DetachClusterResponse>,
+            tonic::Status,
+        >;
+    }
+    /// `DescribeRole` requires the describe permission on the cluster. The other calls require the alter
+    /// permission and feature level 21, and can be repeated. Any broker accepts them.
+    #[derive(Debug)]
+    pub struct StandbyServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> StandbyServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for StandbyServiceServer<T>
+    where
+        T: StandbyService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/timberline.v1.StandbyService/DescribeRole" => {
+                    #[allow(non_camel_case_types)]
+                    struct DescribeRoleSvc<T: StandbyService>(pub Arc<T>);
+                    impl<
+                        T: StandbyService,
+                    > tonic::server::UnaryService<super::DescribeRoleRequest>
+                    for DescribeRoleSvc<T> {
+                        type Response = super::DescribeRoleResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DescribeRoleRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StandbyService>::describe_role(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DescribeRoleSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.StandbyService/FollowPrimary" => {
+                    #[allow(non_camel_case_types)]
+                    struct FollowPrimarySvc<T: StandbyService>(pub Arc<T>);
+                    impl<
+                        T: StandbyService,
+                    > tonic::server::UnaryService<super::FollowPrimaryRequest>
+                    for FollowPrimarySvc<T> {
+                        type Response = super::FollowPrimaryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FollowPrimaryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StandbyService>::follow_primary(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FollowPrimarySvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.StandbyService/RegisterStandby" => {
+                    #[allow(non_camel_case_types)]
+                    struct RegisterStandbySvc<T: StandbyService>(pub Arc<T>);
+                    impl<
+                        T: StandbyService,
+                    > tonic::server::UnaryService<super::RegisterStandbyRequest>
+                    for RegisterStandbySvc<T> {
+                        type Response = super::RegisterStandbyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RegisterStandbyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StandbyService>::register_standby(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RegisterStandbySvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.StandbyService/FailOver" => {
+                    #[allow(non_camel_case_types)]
+                    struct FailOverSvc<T: StandbyService>(pub Arc<T>);
+                    impl<
+                        T: StandbyService,
+                    > tonic::server::UnaryService<super::FailOverRequest>
+                    for FailOverSvc<T> {
+                        type Response = super::FailOverResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FailOverRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StandbyService>::fail_over(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FailOverSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.StandbyService/SwitchOver" => {
+                    #[allow(non_camel_case_types)]
+                    struct SwitchOverSvc<T: StandbyService>(pub Arc<T>);
+                    impl<
+                        T: StandbyService,
+                    > tonic::server::UnaryService<super::SwitchOverRequest>
+                    for SwitchOverSvc<T> {
+                        type Response = super::SwitchOverResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SwitchOverRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StandbyService>::switch_over(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SwitchOverSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.StandbyService/DetachCluster" => {
+                    #[allow(non_camel_case_types)]
+                    struct DetachClusterSvc<T: StandbyService>(pub Arc<T>);
+                    impl<
+                        T: StandbyService,
+                    > tonic::server::UnaryService<super::DetachClusterRequest>
+                    for DetachClusterSvc<T> {
+                        type Response = super::DetachClusterResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DetachClusterRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StandbyService>::detach_cluster(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DetachClusterSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for StandbyServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "timberline.v1.StandbyService";
+    impl<T> tonic::server::NamedService for StandbyServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConsumeRequest {
     #[prost(oneof = "consume_request::Kind", tags = "1, 2, 3, 4")]
     pub kind: ::core::option::Option<consume_request::Kind>,

@@ -220,6 +220,9 @@ impl<O: Host> Replica<O> {
             Some(DelayCheck::EndOffsetMax(_)) | None => {}
         }
         if !is_restored {
+            if context.host.is_read_only(&self.partition) {
+                return Err(Rejection::ReadOnly);
+            }
             self.check_transaction(&header, origin.transaction())?;
         }
         self.check_space(context)?;

@@ -84,9 +84,14 @@ impl<M: StateMachine> Runner<M> {
     /// Ticks the state machine, collects its output and queues a snapshot if due.
     pub fn tick(&mut self, now: Now) {
         self.machine.tick(now);
+        self.collect();
+        self.snapshot_if_due();
+    }
+
+    /// Collects the output of the inputs, without firing timers.
+    pub fn collect(&mut self) {
         let output = self.machine.take_output();
         self.take(output);
-        self.snapshot_if_due();
     }
 
     /// When [`Runner::tick`] has something to do next, if nothing else happens.

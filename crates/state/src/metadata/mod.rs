@@ -5,6 +5,7 @@
 //! - `placement`: replica placement. `moves`: replica moves. `growth`: added replicas. `leaders`:
 //!   leader balancing and availability checks. `leader_racks`: the racks that should lead.
 //! - `space`: the use of disks. `balance`: moves that even it out. `forecast`: the effect of a plan.
+//! - `role`: primary and standby clusters.
 //! - `goals`: whether an operation is complete.
 //! - `control`: the controller's next actions. `leadership`: soft state (leaders, in-sync replicas,
 //!   liveness).
@@ -21,6 +22,7 @@ pub mod leadership;
 pub mod moves;
 pub mod placement;
 pub mod plan;
+pub mod role;
 pub mod space;
 pub mod table;
 

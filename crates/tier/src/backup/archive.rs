@@ -78,20 +78,36 @@ impl Archive {
         found.ok_or_else(|| Error::NoPoint(format!("there are no restore points in {given}")))
     }
 
-    async fn find_at(
-        location: &Location,
-        url: &str,
-        named: Option<&str>,
-        except: &str,
-    ) -> Result<Option<Archive>> {
-        let (location, checked) = (location.at(url), location.at(url));
+    /// Opens a store read-only, for the objects of a cluster that may have no points.
+    ///
+    /// # Errors
+    /// [`Error::NoPoint`] if the URL is invalid.
+    pub async fn at(location: &Location, cluster: &str) -> Result<Archive> {
+        Archive::of(
+            &Archive::open_store(location, "").await?,
+            &location.url,
+            cluster,
+        )
+    }
+
+    async fn open_store(location: &Location, own: &str) -> Result<Arc<Bucket>> {
+        let (location, checked) = (location.at(&location.url), location.at(&location.url));
         let opened = blocking(move || checked.check_directory().and_then(|()| checked.open()));
         let service = opened.await?.map_err(|error| match error.key {
             "tier.url" => Error::NoPoint(format!("invalid URL: {}", error.message)),
             _ => Error::NoPoint(error.to_string()),
         })?;
         let store = Stores::new(Arc::new(service), location, None);
-        let bucket = Bucket::new(store, except, None, BucketOptions::default());
+        Ok(Bucket::new(store, own, None, BucketOptions::default()))
+    }
+
+    async fn find_at(
+        location: &Location,
+        url: &str,
+        named: Option<&str>,
+        except: &str,
+    ) -> Result<Option<Archive>> {
+        let bucket = Archive::open_store(&location.at(url), except).await?;
         let mut clusters = match named {
             Some(cluster) => vec![cluster.to_owned()],
             None => bucket.other_clusters().await?,

@@ -16,6 +16,8 @@ pub(super) const PACKS: &str = "backup/packs";
 pub(super) const SECRETS: &str = "secrets";
 /// The name of a cluster's [`Statuses`].
 pub(super) const STATUSES: &str = "backup/status";
+/// The name of the object in which a primary or standby publishes its role.
+pub(super) const ROLE: &str = "backup/role";
 
 /// Identifies a restore point. Later points have higher numbers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
@@ -255,8 +257,8 @@ impl PointStatus {
     }
 }
 
-/// The points whose status differs from [`PointStatus::of`]. This is the only object of a backup
-/// that is overwritten.
+/// The points whose status differs from [`PointStatus::of`]. Unlike the objects of points, this
+/// one is overwritten.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Statuses {
     #[prost(message, repeated, tag = "1")]

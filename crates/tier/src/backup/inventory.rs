@@ -76,6 +76,8 @@ pub struct Inventory {
     listings: Mutex<HashMap<String, Arc<OnceCell<()>>>>,
     /// Set if all objects of the cluster are listed: one in this many is read.
     sample_one_in: Option<u64>,
+    /// Whether the listings are older than the points, so that they lack the newer packs.
+    is_outdated: bool,
     suspects: HashMap<PartitionId, Vec<Range<i64>>>,
     /// The results of reading objects and extents.
     read: Mutex<HashMap<u64, Option<Loss>>>,
@@ -91,6 +93,7 @@ impl Inventory {
             sizes: Mutex::default(),
             listings: Mutex::default(),
             sample_one_in: None,
+            is_outdated: false,
             suspects: HashMap::new(),
             read: Mutex::default(),
             logs: Mutex::default(),
@@ -107,6 +110,16 @@ impl Inventory {
         let listed = inventory.sizes.get_mut().len() as u64;
         inventory.sample_one_in = Some(listed.div_ceil(SAMPLES).max(1));
         Ok(inventory)
+    }
+
+    /// Prepares the check of later points, whose objects may still be arriving. Lost objects are
+    /// looked for again.
+    pub(super) fn refresh(&mut self) {
+        self.is_outdated = true;
+        self.read.get_mut().retain(|_, loss| loss.is_none());
+        for known in self.logs.get_mut().values_mut() {
+            known.last.take_if(|(_, losses)| !losses.is_empty());
+        }
     }
 
     /// Has every byte of these offsets read, because a listing does not show corruption.
@@ -212,6 +225,10 @@ impl Inventory {
         }
         let read = async { log.read_extent(extent).await.err() };
         let loss = self.read_once((&name, extent.pos), read).await?;
+        if loss.is_none() && self.is_outdated && extent.len > 0 {
+            // An object appears as a whole, so the pack's other extents need no request.
+            (self.sizes.lock()).insert(self.hasher.hash_one(&name), u64::MAX);
+        }
         Ok(loss.map(|loss| Loss {
             is_pack: true,
             ..loss

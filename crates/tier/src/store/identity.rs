@@ -208,9 +208,13 @@ impl Store for Identified {
     }
 
     fn list(&self, directory: &str) -> BoxStream<'_, Result<Listed>> {
-        let directory = directory.to_owned();
+        self.list_from(directory, "")
+    }
+
+    fn list_from(&self, directory: &str, start: &str) -> BoxStream<'_, Result<Listed>> {
+        let (directory, start) = (directory.to_owned(), start.to_owned());
         let checked = self.check_cleanup().boxed();
-        let listing = checked.map_ok(move |()| self.service.list(&directory));
+        let listing = checked.map_ok(move |()| self.service.list_from(&directory, &start));
         listing.try_flatten_stream().boxed()
     }
 

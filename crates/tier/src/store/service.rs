@@ -240,11 +240,22 @@ impl Store for Service {
     }
 
     fn list(&self, directory: &str) -> BoxStream<'_, Result<Listed>> {
+        self.list_from(directory, "")
+    }
+
+    fn list_from(&self, directory: &str, start: &str) -> BoxStream<'_, Result<Listed>> {
         let request = match self.request(Operation::List, directory) {
             Ok(request) => request,
             Err(error) => return stream::iter([Err(error)]).boxed(),
         };
-        let objects = self.backend.client.list(Some(&request.path));
+        let (client, path) = (&self.backend.client, &request.path);
+        let objects = match start.strip_prefix(directory) {
+            Some(rest) if !rest.is_empty() => match Path::parse(format!("{path}{rest}")) {
+                Ok(offset) => client.list_with_offset(Some(path), &offset),
+                Err(_) => client.list(Some(path)),
+            },
+            _ => client.list(Some(path)),
+        };
         let listed = |object: object_store::ObjectMeta| {
             let name = object.location.as_ref();
             let name = name.strip_prefix(self.prefix.as_ref()).unwrap_or(name);

@@ -115,15 +115,19 @@ impl Store for Stores {
     }
 
     fn list(&self, directory: &str) -> BoxStream<'_, Result<Listed>> {
+        self.list_from(directory, "")
+    }
+
+    fn list_from(&self, directory: &str, start: &str) -> BoxStream<'_, Result<Listed>> {
         let sources = self.sources.read().get(cluster_of(directory)).cloned();
         let Some(sources) = sources else {
-            return self.own.list(directory);
+            return self.own.list_from(directory, start);
         };
-        let directory = directory.to_owned();
+        let (directory, start) = (directory.to_owned(), start.to_owned());
         let listed = async move {
             first_with_content(&sources, |store| {
-                let directory = directory.clone();
-                async move { store.list(&directory).try_collect().await }
+                let (directory, start) = (directory.clone(), start.clone());
+                async move { store.list_from(&directory, &start).try_collect().await }
             })
             .await
         };

@@ -24,6 +24,7 @@ pub mod metadata;
 mod program;
 pub mod queue;
 pub mod rebuild;
+pub mod regions;
 mod resize;
 pub mod restore;
 mod roll;

@@ -25,7 +25,7 @@ use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
 
-const INPUT: &str = "input";
+pub(super) const INPUT: &str = "input";
 const COPIES: &str = "copies";
 const COUNTS: &str = "counts";
 const GROUP: &str = "pipeline";
@@ -36,7 +36,7 @@ const INPUT_BYTES: usize = 8 << 10;
 const TRANSACTION_RECORDS_MAX: usize = 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for a restore, and for the pipeline to catch up.
-const TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Options of the drill.
 #[derive(Clone, Debug)]
@@ -82,16 +82,16 @@ pub struct RestoreReport {
 
 /// What a cluster holds, by input partition.
 #[derive(Default)]
-struct State {
+pub(super) struct State {
     /// The number of input records.
-    written: BTreeMap<i32, u64>,
+    pub(super) written: BTreeMap<i32, u64>,
     /// The number of processed records.
     counts: BTreeMap<i32, u64>,
     /// When the last input record was written, in Unix milliseconds.
-    last_ms: u64,
+    pub(super) last_ms: u64,
 }
 
-fn now_ms() -> u64 {
+pub(super) fn now_ms() -> u64 {
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH);
     since_1970.unwrap_or_default().as_millis() as u64
 }
@@ -162,19 +162,32 @@ async fn run_unboxed(
     // Once everything is copied, the last cluster must not need the earlier stores.
     await_restore(&client, true).await?;
     (0..options.times).try_for_each(|round| remove(&dir.join(format!("store-{round}"))))?;
-    let is_done = || async { Ok((offsets(&client).await? == state.written).then_some(())) };
+    report.records = finish(&client, partitions, &state, &mut report.findings).await?;
+    drop(cluster);
+    Ok(report)
+}
+
+/// Lets the pipeline catch up, and checks it once more. Returns the number of processed records.
+pub(super) async fn finish(
+    client: &Client,
+    partitions: i32,
+    state: &State,
+    findings: &mut Vec<String>,
+) -> Result<u64> {
+    let is_done = || async { Ok((offsets(client).await? == state.written).then_some(())) };
     tokio::select! {
-        ended = process(&client, partitions, &state) => ended,
+        ended = process(client, partitions, state) => ended,
         done = until("the pipeline has not caught up", TIMEOUT, is_done) => done,
     }?;
     // A new producer ends the transaction that the pipeline may have begun.
     client
         .transactional_producer(GROUP, TransactionOptions::default())
         .await?;
-    let state = check(&client, partitions, &mut report.findings).await?;
-    report.records = state.counts.values().sum();
-    drop(cluster);
-    Ok(report)
+    Ok(check(client, partitions, findings)
+        .await?
+        .counts
+        .values()
+        .sum())
 }
 
 fn io_error(path: &Path, error: &std::io::Error) -> Error {
@@ -186,7 +199,7 @@ fn remove(dir: &Path) -> Result<()> {
 }
 
 /// Starts an empty cluster with its own store.
-async fn start(options: &RestoreOptions, round: u64) -> Result<(Cluster, Client)> {
+pub(super) async fn start(options: &RestoreOptions, round: u64) -> Result<(Cluster, Client)> {
     let mut cluster = options.cluster.clone();
     let store = cluster.dir.join(format!("store-{round}"));
     cluster.dir.push(format!("cluster-{round}"));
@@ -206,7 +219,7 @@ async fn start(options: &RestoreOptions, round: u64) -> Result<(Cluster, Client)
     Ok((cluster, client))
 }
 
-async fn create_topics(client: &Client, partitions: i32) -> Result<()> {
+pub(super) async fn create_topics(client: &Client, partitions: i32) -> Result<()> {
     let counts = NewTopic::new(COUNTS, partitions)
         .config("cleanup.policy", "compact")
         .config("max.compaction.lag.ms", "500")
@@ -221,7 +234,7 @@ async fn create_topics(client: &Client, partitions: i32) -> Result<()> {
     Ok(())
 }
 
-async fn until<T, F: Future<Output = Result<Option<T>>>>(
+pub(super) async fn until<T, F: Future<Output = Result<Option<T>>>>(
     problem: &str,
     timeout: Duration,
     check: impl Fn() -> F,
@@ -236,7 +249,7 @@ async fn until<T, F: Future<Output = Result<Option<T>>>>(
     Err(Error::Invalid(format!("{problem} after {timeout:?}")))
 }
 
-async fn await_point(client: &Client, after_ms: u64, interval: Duration) -> Result<()> {
+pub(super) async fn await_point(client: &Client, after_ms: u64, interval: Duration) -> Result<()> {
     let exists = || async {
         let points = client.admin().list_restore_points().await?.points;
         Ok(points
@@ -252,7 +265,7 @@ async fn await_point(client: &Client, after_ms: u64, interval: Duration) -> Resu
     .await
 }
 
-async fn await_restore(client: &Client, until_copied: bool) -> Result<()> {
+pub(super) async fn await_restore(client: &Client, until_copied: bool) -> Result<()> {
     let is_done = || async {
         let topics = client.admin().list_restores().await?;
         let is_done = topics
@@ -264,7 +277,7 @@ async fn await_restore(client: &Client, until_copied: bool) -> Result<()> {
 }
 
 /// Writes input records, each with its number in the partition and the time, until it is dropped.
-async fn feed(client: &Client, partitions: i32, state: &State) -> Result<()> {
+pub(super) async fn feed(client: &Client, partitions: i32, state: &State) -> Result<()> {
     let producer = client.producer(ProducerOptions::default()).await?;
     let mut written = state.written.clone();
     for partition in (0..partitions).cycle() {
@@ -281,7 +294,7 @@ async fn feed(client: &Client, partitions: i32, state: &State) -> Result<()> {
 }
 
 /// Runs the pipeline until it is dropped.
-async fn process(client: &Client, partitions: i32, state: &State) -> Result<()> {
+pub(super) async fn process(client: &Client, partitions: i32, state: &State) -> Result<()> {
     let group = GroupOptions::new(GROUP)
         .topics([INPUT])
         .auto_commit(None)
@@ -334,7 +347,11 @@ async fn offsets(client: &Client) -> Result<BTreeMap<i32, u64>> {
 }
 
 /// Reads everything while no client is running, and records where it does not agree.
-async fn check(client: &Client, partitions: i32, findings: &mut Vec<String>) -> Result<State> {
+pub(super) async fn check(
+    client: &Client,
+    partitions: i32,
+    findings: &mut Vec<String>,
+) -> Result<State> {
     let (input, copies) = (
         read_back(client, INPUT, partitions).await?,
         read_back(client, COPIES, partitions).await?,

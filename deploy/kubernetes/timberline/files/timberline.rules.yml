@@ -327,6 +327,18 @@ groups:
             A restore would lose everything written since that point.
           runbook_url: docs/runbook/BackupOld.md
 
+      - alert: TimberlineStandbyBehind
+        # Only the standby's controller reports the metric.
+        expr: max by (cluster) (timberline_standby_loss_seconds) > 300
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The standby is behind'
+          description: >-
+            For five minutes, a failover to this standby would have lost more than five minutes of writes.
+          runbook_url: docs/runbook/StandbyBehind.md
+
   # These cover the rest of `timberline cluster health`.
   - name: timberline-health
     rules:

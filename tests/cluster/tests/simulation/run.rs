@@ -77,6 +77,7 @@ impl Run {
     fn step(&self) -> Duration {
         Duration::from_millis(match self.name.as_str() {
             "workload" => [1, 5, 10, 10, 10, 20, 20, 20][self.seed as usize % 8],
+            name if name.ends_with("roles_change_under_faults") => 5,
             _ => 1,
         })
     }

@@ -45,3 +45,25 @@ tests:
         values: 60x20
     promql_expr_test:
       - {expr: 'ALERTS', eval_time: 20m, exp_samples: []}
+
+  # ── StandbyBehind: a loss above 300 s, for 5 m ──
+  - name: a standby verifies no point for twelve minutes
+    interval: 30s
+    input_series:
+      - series: up{job="timberline", instance="b1"}
+        values: 1x40
+      - series: timberline_standby_loss_seconds{cluster="c", instance="b1"}
+        values: 0+30x24 10x15
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 10m, exp_samples: []}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 13m, exp_samples: []}
+    alert_rule_test:
+      - alertname: TimberlineStandbyBehind
+        eval_time: 630s
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c}
+            exp_annotations:
+              summary: 'The standby is behind'
+              description: >-
+                For five minutes, a failover to this standby would have lost more than five minutes of writes.
+              runbook_url: docs/runbook/StandbyBehind.md

@@ -26,6 +26,13 @@ function progress({ error, copied, loading_partitions, pending_bytes }) {
   return copied ? "complete" : `usable; up to ${bytes(pending_bytes)} to copy`;
 }
 
+/** @param {{ state: string, peer_url: string, loss_ms: number | null, problems: string[] }} role */
+function standby({ state, peer_url, loss_ms, problems }) {
+  return h("section", null, h("h2", null, "Standby"), problems.map((text) => h("p", { class: "notice warn" }, text)),
+    h("dl", { class: "facts" }, fact("role", state), fact("other cluster", peer_url),
+      fact("a failover would lose", loss_ms === null ? "unknown" : `up to ${(loss_ms / 1000).toFixed(1)} s`)));
+}
+
 /** @type {(data: any, context: Context) => unknown[]} */
 export function render(data, context) {
   const hasActions = data.may_change && context.visitor.write && data.url !== "";
@@ -43,6 +50,7 @@ export function render(data, context) {
       hasActions && [pinPoint(context, "Pin a new point", undefined, true), restoreTopic(context), isCut && pinByNumber(context)]),
     h("div", { class: "result" }, problems.map((text) => h("p", { class: "notice warn" }, text)),
       h("dl", { class: "facts" }, fact("restore from", data.url || "–"), fact("points", count(data.points_count)), fact("oldest", moment(data.oldest_ms)))),
+    data.role && standby(data.role),
     h("section", null, h("h2", null, "Store"), table(["broker", "state"], data.brokers, (one) => [brokerLink(one.id, context), storeState(one.tasks)])),
     h("section", null, h("h2", null, "Restored topics"),
       data.restores.length < data.restores_count && h("p", { class: "quiet" }, `${data.restores.length} of ${count(data.restores_count)}, unfinished ones first.`),

@@ -21,8 +21,12 @@ use super::kind::{Access, Kind, Records, Restore};
 use super::source::{Source, rejected, unreadable};
 use crate::backup::{describe_point, point_ref};
 use crate::peer::calls::Payload;
-use crate::replication::metadata::frontend::producer_id_floor;
+use crate::replication::metadata::frontend::{PRODUCER_IDS_PER_MS, producer_id_floor};
 use crate::replication::replicas::LocalReplicas;
+
+/// A replaced primary that is cut off keeps issuing producer IDs, which follow the time. Its
+/// successor stays this far ahead, so that it recognizes and fences them.
+const PROMOTION_LEAD_MS: i64 = 30 * 86_400_000;
 
 /// Everything that a restore needs from the store.
 pub(super) struct Loaded {
@@ -239,8 +243,14 @@ fn whole_point(
             .map_err(|error| rejected(format!("the point has queues, and {}", error.message)))?;
     }
     let issued = (settings.next_producer_id).max(replicas.metadata.table().next_producer_id());
+    let is_promotion = matches!(request.kind, Kind::Promotion { .. });
+    let was_replaced = is_promotion && replicas.metadata.table().role().replaced_at.is_some();
+    let own_offset = replicas.metadata.table().backup().producer_id_offset();
+    let lead = i64::from(is_promotion) * PROMOTION_LEAD_MS * PRODUCER_IDS_PER_MS;
+    let offset = own_offset.max(settings.producer_id_offset) + lead;
+    let keeps_offset = replicas.metadata.table().feature_level() >= plan::STANDBY_LEVEL;
     let template = pb::TopicRestore {
-        fenced_below: issued.max(producer_id_floor() + PRODUCER_IDS_RESERVED),
+        fenced_below: issued.max(producer_id_floor() + offset + PRODUCER_IDS_RESERVED),
         stays_remote: request.records() == Records::StayInSource,
         is_branch: request.kind == Kind::Branch,
         ..pb::TopicRestore::default()
@@ -255,10 +265,14 @@ fn whole_point(
             cluster_id: source.archive.cluster().to_owned(),
             point: Some(point_ref(info.id)),
             fenced_below: template.fenced_below,
+            producer_id_offset: if keeps_offset { offset } else { 0 },
         }),
         group_configs: settings.group_configs,
         retired_schema_id: settings.retired_schema_id,
+        // A former primary's own users, ACLs and quotas are outdated.
+        replaces_access: was_replaced,
         replaces_topics: source.is_own
+            || was_replaced
             || replicas.metadata.table().backup().restored_from().is_some(),
         ..pb::RestoreTopics::default()
     };
@@ -270,7 +284,7 @@ fn whole_point(
     if request.kind.access(source.is_own) >= Access::AclsAndQuotas {
         (restore.acls, restore.quotas) = (settings.acls, settings.quotas);
         let table = replicas.metadata.table();
-        let exists = |entity| table.access().quotas.contains_key(&entity);
+        let exists = |entity| !was_replaced && table.access().quotas.contains_key(&entity);
         (restore.quotas).retain(|quota| !read_quota(quota).is_ok_and(|(entity, _)| exists(entity)));
     }
     Ok(restore)
@@ -287,7 +301,9 @@ pub(super) fn build(
         loaded.point.info(),
     );
     plan.command = Some(match request.kind {
-        Kind::Cluster { .. } | Kind::Branch => whole_point(replicas, request, loaded, &mut plan)?,
+        Kind::Cluster { .. } | Kind::Branch | Kind::Promotion { .. } => {
+            whole_point(replicas, request, loaded, &mut plan)?
+        }
         Kind::Rollback => {
             differences::rollback(&replicas.metadata.table(), info, &mut plan.notes);
             whole_point(replicas, request, loaded, &mut plan)?

@@ -98,6 +98,13 @@ pub(super) fn access(
     if !restore.acls.is_empty() && !is_enforced {
         notes.push("the point has ACLs, but access.mode is not `enforce` here, so every client can read every topic".to_owned());
     }
+    if restore.replaces_access {
+        notes.push("the point's users, ACLs and quotas replace those of this cluster".to_owned());
+        let kept = list(restore.kept_users.iter());
+        notes
+            .extend(kept.map(|names| format!("these users keep their present passwords: {names}")));
+        return;
+    }
     let access = table.access();
     let is_cluster_restore = restore.cluster.is_some() && restore.rolled_back_ms.is_none();
     if is_cluster_restore && !(access.acls.is_empty() && access.quotas.is_empty()) {

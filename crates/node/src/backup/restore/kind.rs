@@ -15,6 +15,10 @@ pub(super) enum Kind<'a> {
     },
     /// An empty cluster becomes a copy of a source that keeps running.
     Branch,
+    /// A standby replaces its primary.
+    Promotion {
+        with_users: bool,
+    },
     /// A cluster returns to one of its own points.
     Rollback,
     Topic {
@@ -144,8 +148,9 @@ impl Kind<'_> {
             _ if is_own_point => Access::Nothing,
             Kind::Cluster {
                 with_users: true, ..
-            } => Access::UsersToo,
-            Kind::Cluster { .. } => Access::AclsAndQuotas,
+            }
+            | Kind::Promotion { with_users: true } => Access::UsersToo,
+            Kind::Cluster { .. } | Kind::Promotion { .. } => Access::AclsAndQuotas,
             Kind::Branch | Kind::Rollback | Kind::Topic { .. } => Access::Nothing,
         }
     }
@@ -156,7 +161,7 @@ impl Kind<'_> {
                 is_forced: false, ..
             } => IfRunning::Refuse,
             Kind::Cluster { .. } | Kind::Topic { .. } => IfRunning::WarnUnlessPinned,
-            Kind::Branch | Kind::Rollback => IfRunning::Ignore,
+            Kind::Branch | Kind::Rollback | Kind::Promotion { .. } => IfRunning::Ignore,
         }
     }
 

@@ -6,8 +6,8 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::metadata_command::Command;
 use timberline_proto::v1::plan_restore_request::Request;
 use timberline_proto::{internal as pb, v1};
-use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{Table, Topic};
+use timberline_state::metadata::{plan, role};
 use timberline_state::topic::config::TopicConfig;
 use timberline_state::topic::name::is_internal;
 use timberline_tier::backup::{Choice, Point, PointStatus, SavedTopic};
@@ -34,6 +34,23 @@ fn place(
     );
     let live = replicas.topology.usable_brokers();
     plan::restore_topics(table, restore, &live, &replicas.metadata.bounds)
+}
+
+/// Completes the command for the table to which it is applied.
+pub(super) fn finalize(
+    replicas: &LocalReplicas,
+    table: &Table,
+    mut restore: pb::RestoreTopics,
+) -> Result<Command, ApiError> {
+    // Producers may have started while the point was read.
+    if let Some(from) = &mut restore.cluster {
+        from.fenced_below = from.fenced_below.max(table.next_producer_id());
+        // Older brokers read it from the topics.
+        for topic in (restore.topics.iter_mut()).filter_map(|at| at.restore.as_mut()) {
+            topic.fenced_below = from.fenced_below;
+        }
+    }
+    place(replicas, table, restore)
 }
 
 /// The earlier restore that the request repeats. `chosen` is the point that it would restore now.
@@ -149,7 +166,7 @@ fn missing_topic(
 }
 
 /// Reads the chosen point.
-async fn load(
+pub(super) async fn load(
     replicas: &LocalReplicas,
     kind: Kind<'_>,
     (source, status): (Source, PointStatus),
@@ -207,6 +224,7 @@ async fn prepare(
 ) -> Result<Plan, ApiError> {
     let (request, mut notes) = (Restore::of(request)?, Vec::new());
     let kind = request.kind;
+    role::check_writable(replicas.metadata.table().role())?;
     let check_empty = || match kind.needs_empty_cluster() {
         true => plan::check_empty(&replicas.metadata.table()),
         false => Ok(()),
@@ -252,7 +270,15 @@ pub(crate) async fn describe(
     request: &Request,
     enforces_acls: bool,
 ) -> Result<v1::RestorePlan, ApiError> {
-    let mut plan = Box::pin(prepare(replicas, request, true)).await?;
+    let plan = Box::pin(prepare(replicas, request, true)).await?;
+    summarize(replicas, plan, enforces_acls)
+}
+
+pub(super) fn summarize(
+    replicas: &LocalReplicas,
+    mut plan: Plan,
+    enforces_acls: bool,
+) -> Result<v1::RestorePlan, ApiError> {
     let (table, mut restore) = (
         replicas.metadata.table().clone(),
         pb::RestoreTopics::default(),
@@ -306,22 +332,7 @@ pub(crate) async fn start(
         Request::Topic(request) => &request.request_id,
         Request::Rollback(request) => &request.request_id,
     };
-    let commit = replicas.metadata.change(request_id, |table| {
-        let mut restore = restore;
-        // Producers may have started while the point was read.
-        if let Some(from) = &mut restore.cluster {
-            from.fenced_below = from.fenced_below.max(table.next_producer_id());
-            // Older brokers read it from the topics.
-            for topic in restore
-                .topics
-                .iter_mut()
-                .filter_map(|at| at.restore.as_mut())
-            {
-                topic.fenced_below = from.fenced_below;
-            }
-        }
-        place(replicas, table, restore)
-    });
+    let commit = (replicas.metadata).change(request_id, |table| finalize(replicas, table, restore));
     let (committed, table) = (commit.await, replicas.metadata.table());
     let restored_from = table.backup().restored_from().and_then(|from| from.point);
     match committed {

@@ -103,6 +103,16 @@ impl Source {
         })
     }
 
+    /// The backup of a standby's primary, whose point is already chosen.
+    pub(super) fn of_primary(replicas: &LocalReplicas, archive: &Archive) -> Source {
+        Source {
+            archive: archive.clone(),
+            is_own: false,
+            list: PointList::default(),
+            now_ms: replicas.clock.now_ms(),
+        }
+    }
+
     /// The selected points, newest first.
     pub(super) fn select(&self, choice: Choice) -> Result<Vec<&PointStatus>, ApiError> {
         self.list.select(choice, self.now_ms).map_err(unreadable)

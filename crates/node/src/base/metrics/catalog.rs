@@ -201,7 +201,11 @@ metrics! {
 
     // Backup and restore.
     BACKUP_AGE: Gauge "timberline_backup_age_seconds" [] Broker ("1")
-        "Age of the newest restore point that is not known to be damaged. Without one, the age of the oldest point or the time since the broker started, whichever is more. Like the other backup metrics, absent unless backup is enabled.";
+        "Age of the newest restore point that is not known to be damaged. Without one, the age of the oldest point or the time since the broker started, whichever is more. Like the other backup metrics, absent unless backup is enabled and the cluster accepts writes.";
+    STANDBY_LOSS: Gauge "timberline_standby_loss_seconds" [] Broker ("1")
+        "Age of the newest point of the primary that this standby has verified, or infinity without one. A failover loses at most the writes of this period. Only a standby's controller reports it.";
+    CLUSTER_READ_ONLY: Gauge "timberline_cluster_read_only" [] Broker ("1")
+        "1 if the cluster's role forbids writes. Absent unless the cluster has or is a standby.";
     BACKUP_INTERVAL: Gauge "timberline_backup_interval_seconds" [] Broker ("1") "The value of `backup.interval`.";
     BACKUP_POINTS: Gauge "timberline_backup_points" [] Broker ("1") "Retained restore points. Every broker reports all of them.";
     BACKUP_DAMAGED: Gauge "timberline_backup_damaged_points" [] Broker ("1")

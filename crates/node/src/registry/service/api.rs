@@ -231,7 +231,7 @@ impl Registry {
         }
         outcome.map(drop).map_err(|error| match error.reason {
             Some(Reason::OffsetMismatch) => changed_meanwhile(),
-            Some(Reason::StorageFull) => *error,
+            Some(Reason::StorageFull | Reason::ClusterReadOnly) => *error,
             _ => ApiError::new(
                 Reason::Timeout,
                 format!("the change may or may not take effect: {}", error.message),

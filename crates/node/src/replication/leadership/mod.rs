@@ -25,10 +25,13 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use timberline_consensus::Envelope;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::internal_topics::is_backed_up;
+use timberline_proto::v1::RoleState;
 use timberline_proto::{detail, internal as pb};
 use timberline_replica::SendCapacity;
 use timberline_runtime::sync::{Mutex, RwLock};
 use timberline_state::metadata::leadership::Leadership;
+use timberline_state::metadata::role;
 use timberline_state::metadata::table::{self, Boot, Broker, id_bytes};
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -61,6 +64,8 @@ pub(crate) struct Topology {
     me: i32,
     /// The registered brokers.
     brokers: ArcSwap<BTreeMap<i32, Broker>>,
+    /// The cluster's role, as the shards see it.
+    pub(crate) role: ArcSwap<pb::ClusterRole>,
     /// Broker starts recorded in metadata entries that were not known to be committed at startup.
     uncommitted_boots: OnceLock<BTreeMap<i32, (Uuid, Boot)>>,
     claims: RwLock<HashMap<(Uuid, i32), Claim>>,
@@ -92,6 +97,7 @@ impl Topology {
             me,
             brokers: ArcSwap::default(),
             uncommitted_boots: OnceLock::new(),
+            role: ArcSwap::default(),
             claims: RwLock::default(),
             changes: watch::Sender::new(0),
             connections: RwLock::new(Connections::new(me)),
@@ -147,6 +153,16 @@ impl Topology {
     pub(crate) fn topic_name(&self, topic: Uuid) -> String {
         let known = self.directory.by_id(topic);
         known.map_or_else(|| topic.to_string(), |known| known.name.clone())
+    }
+
+    /// Whether the cluster's role forbids new records in a topic.
+    pub(crate) fn is_read_only(&self, topic: Uuid) -> bool {
+        !self.is_primary() && is_backed_up(&self.topic_name(topic))
+    }
+
+    /// Whether the cluster accepts writes.
+    pub(crate) fn is_primary(&self) -> bool {
+        role::state(&self.role.load()) == RoleState::Primary
     }
 
     /// Sets the local metadata replica.

@@ -32,6 +32,7 @@ use crate::replication::partition::METADATA_REPLICA;
 use crate::replication::shard::{Shards, Work};
 use timberline_state::access::AclIndex;
 use timberline_state::metadata::plan::{self, Bounds, PRODUCER_IDS_RESERVED};
+use timberline_state::metadata::role;
 use timberline_state::metadata::table::{INDEX_UNKNOWN, Table};
 
 /// How often, and at which interval, accepting lost entries waits for an idle controller.
@@ -45,7 +46,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Producer IDs are based on the time. Otherwise rolled-back or truncated metadata would reissue
 /// IDs, and new batches would be taken for duplicates. The IDs still fit JSON's 53 bits.
-const PRODUCER_IDS_PER_MS: i64 = 1000;
+pub(crate) const PRODUCER_IDS_PER_MS: i64 = 1000;
 /// How long a call waits for the local metadata to reflect a change made by another broker.
 const REVISION_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -319,6 +320,7 @@ impl Frontend {
                         return Err(api_errors::task_ended());
                     };
                     let command = plan(&pipeline.speculative)?;
+                    role::check_command(pipeline.speculative.role(), &command)?;
                     Some(self.propose(&mut pipeline, command, request)?)
                 }
             };
@@ -490,7 +492,8 @@ impl Frontend {
         &self,
         plan: impl FnOnce(&Table) -> Result<Command, ApiError>,
     ) -> Result<(), ApiError> {
-        plan(&self.table()).map(drop)
+        let table = self.table();
+        role::check_command(table.role(), &plan(&table)?)
     }
 
     /// Allocates an unused producer ID.
@@ -509,6 +512,7 @@ impl Frontend {
         }
         let (mut reserved, floor) = (0..0, producer_id_floor());
         let plan = |table: &Table| {
+            let floor = floor + table.backup().producer_id_offset();
             let first = table.next_producer_id().max(floor);
             reserved = first..first + PRODUCER_IDS_RESERVED;
             Ok(Command::ReserveProducerIds(pb::ReserveProducerIds {

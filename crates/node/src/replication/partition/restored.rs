@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
+use timberline_state::metadata::plan::TERM_STRIDE;
 use timberline_storage::TierPointer;
 
 use super::Partition;
@@ -35,6 +36,13 @@ impl Restored {
     pub(crate) fn restore_after(&self, term: u64) -> Option<u64> {
         let firsts = self.topic.origins.iter().map(|origin| origin.below_term);
         firsts.filter(|first| term < *first).min()
+    }
+
+    /// Whether the source had this term, and has not been restored or recovered since. Each of those
+    /// skips a stride of terms.
+    pub(crate) fn is_recent_term_of_source(&self, term: u64) -> bool {
+        let first = self.first_term();
+        (first.saturating_sub(TERM_STRIDE + TERM_STRIDE / 2)..first).contains(&term)
     }
 
     /// The term of the log's first entry. It exceeds every term of the origins.

@@ -138,6 +138,10 @@ impl Host for ShardContext {
         hosted.partition.is_loading()
     }
 
+    fn is_read_only(&self, hosted: &Hosted) -> bool {
+        self.topology.is_read_only(hosted.partition.topic)
+    }
+
     fn full_brokers(&self) -> Vec<i32> {
         self.topology.full_peers()
     }

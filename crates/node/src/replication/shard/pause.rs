@@ -17,6 +17,8 @@ pub(crate) struct LogCut {
     pub(crate) term: u64,
     pub(crate) commit_index: u64,
     pub(crate) bounds: OffsetBounds,
+    /// Whether the log accepts no records, and has committed all that it has.
+    pub(crate) is_settled: bool,
 }
 
 /// Holds the shards until it is opened or its timeout has passed.

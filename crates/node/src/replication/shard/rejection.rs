@@ -4,6 +4,7 @@ use timberline_consensus::ProposalRejection;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::BatchHeader;
 use timberline_replica::{Rejection, TransactionFault};
+use timberline_state::metadata::role;
 use timberline_storage::{Error as StorageError, SequenceCheck};
 
 use crate::base::api_errors;
@@ -25,6 +26,7 @@ pub(super) fn rejection_error(
             api_errors::earlier_batch_missing(rejected_locally)
         }
         Rejection::DiskFull(brokers) => api_errors::disks_full(&brokers),
+        Rejection::ReadOnly => role::read_only(&topology.role.load()),
         Rejection::Loading => api_errors::loading(),
         Rejection::TimeUnknown => api_errors::time_unknown(),
         Rejection::RoomUnknown => api_errors::room_unknown(),

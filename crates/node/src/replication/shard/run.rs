@@ -118,10 +118,13 @@ impl Shard {
     fn cuts(&self) -> Vec<LogCut> {
         let cuts = self.replicas.leaders().map(|replica| {
             let partition = Arc::clone(&replica.partition().partition);
+            let bounds = partition.ends();
             LogCut {
                 term: replica.group().term(),
                 commit_index: partition.log.commit_index(),
-                bounds: partition.ends(),
+                bounds,
+                is_settled: self.context.topology.is_read_only(partition.topic)
+                    && partition.log.segments().end_offset() == bounds.high_watermark,
                 partition,
             }
         });

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::plan_restore_request::Request;
 use timberline_proto::{internal as pb, v1};
-use timberline_state::metadata::plan;
 use timberline_state::metadata::table::id_bytes;
+use timberline_state::metadata::{plan, role};
 use timberline_tier::backup::{Archive, Cursor};
 use timberline_tier::{Damage, Error};
 use uuid::Uuid;
@@ -59,10 +59,12 @@ pub(super) async fn create(
         Arc::clone(&session.node.controller),
         Arc::clone(&session.node.backup),
     );
+    role::check_writable(controller.metadata.table().role())?;
     plan::pin_point(&controller.metadata.table(), 0, request.pin)?;
     let options = Options {
         pin: request.pin,
         is_full: request.full,
+        is_last: false,
     };
     let attempts = tokio::spawn(async move {
         let began = Instant::now();
@@ -120,6 +122,11 @@ pub(super) async fn discard(
     session: &Session,
     _: v1::DiscardRestorePointsRequest,
 ) -> Result<v1::DiscardRestorePointsResponse, ApiError> {
+    if session.node.metadata.table().role().peer.is_some() {
+        let message =
+            "the other cluster may need the points; run `timberline standby detach` first";
+        return Err(role::wrong_role(message));
+    }
     Box::pin(backup::discard(&session.node.backup)).await?;
     let table = session.node.metadata.table();
     Ok(v1::DiscardRestorePointsResponse {

@@ -180,6 +180,11 @@ audited! {
     v1::PinRestorePointRequest => q.number, format!("pinned={}", q.pinned);
     v1::RestoreClusterRequest => url(&q.url).unwrap_or_default(), point(q.at_ms, q.number)
         + &flags(&[("force", q.force), ("without_users", q.without_users), ("branch", q.branch), ("download", q.download)]);
+    v1::FollowPrimaryRequest => url(&q.url).unwrap_or_default(), "";
+    v1::RegisterStandbyRequest => url(&q.url).unwrap_or_default(), "";
+    v1::FailOverRequest => "", flags(&[("without_users", q.without_users)]) + &dry(q.validate_only);
+    v1::SwitchOverRequest => "", format!("timeout_ms={}", q.timeout_ms) + &flags(&[("cancel", q.cancel)]);
+    v1::DetachClusterRequest => "", flags(&[("force", q.force)]);
     v1::RollBackClusterRequest => "", point(q.at_ms, q.number) + &flags(&[("download", q.download)]);
     v1::RestoreTopicRequest => format!("{} as {}", q.name, q.new_name), point(q.at_ms, q.number) + &optional("url", url(&q.url))
         + &flags(&[("download", q.download)]);

@@ -2,7 +2,7 @@
 //!
 //! - `topics`, `offsets`, `produce_once`, `copy`, `fetch_once`, `tier`, `delays`: topics and records.
 //! - `partitions`: replica placement and leadership. `describe`: metadata.
-//! - `brokers`, `operations`, `events`, `backup`: cluster administration.
+//! - `brokers`, `operations`, `events`, `backup`, `standby`: cluster administration.
 //! - `groups`, `transactions`, `queues`: coordinator calls. `registry`: the schema registry.
 //! - `access`: users, ACLs and quotas. `console`: data for the web console.
 //! - `procedures`: previews, and the setup of queues.
@@ -29,6 +29,7 @@ pub(super) mod produce_once;
 mod producers;
 pub(super) mod queues;
 mod registry;
+mod standby;
 mod tier;
 mod topics;
 mod transactions;
@@ -182,6 +183,13 @@ calls! {
     "GetSavedPositions" local Reads Describe Group(&q.group_id), v1::GetSavedPositionsRequest => v1::GetSavedPositionsResponse, backup::saved_positions;
     "internal.ReportDamage" controller Reads Describe Cluster, pb::ReportDamageRequest => (), backup::note_damage;
     "ListRestores" controller Reads Describe Cluster, v1::ListRestoresRequest => v1::ListRestoresResponse, backup::restores;
+    // Standby clusters.
+    "DescribeRole" controller Reads Describe Cluster, v1::DescribeRoleRequest => v1::DescribeRoleResponse, standby::describe;
+    "FollowPrimary" change Audited Alter Cluster, v1::FollowPrimaryRequest => v1::FollowPrimaryResponse, standby::follow;
+    "RegisterStandby" change Audited Alter Cluster, v1::RegisterStandbyRequest => v1::RegisterStandbyResponse, standby::register;
+    "FailOver" change Audited Alter Cluster, v1::FailOverRequest => v1::FailOverResponse, standby::fail_over;
+    "SwitchOver" change Audited Alter Cluster, v1::SwitchOverRequest => v1::SwitchOverResponse, standby::switch_over;
+    "DetachCluster" change Audited Alter Cluster, v1::DetachClusterRequest => v1::DetachClusterResponse, standby::detach;
     // Replicas and leaderships.
     "MovePartition" change Audited Alter Cluster, v1::MovePartitionRequest => v1::MovePartitionResponse, partitions::move_partition;
     "ForceRecoverPartition" change Audited Alter Cluster, v1::ForceRecoverPartitionRequest => v1::ForceRecoverPartitionResponse, partitions::force_recover;

@@ -9,6 +9,7 @@ use timberline_proto::v1::{
     TrimResult,
 };
 use timberline_state::metadata::plan::{self, NewTopic, PERSISTED_GENERATIONS_LEVEL};
+use timberline_state::metadata::role;
 use timberline_state::metadata::table::{Topic, id_bytes};
 use timberline_state::topic::config::{KEYS, Key, inherited, is_compact_policy};
 use timberline_state::topic::delivery::TARGET;
@@ -160,6 +161,7 @@ pub(super) async fn trim(
 ) -> Result<v1::TrimTopicResponse, ApiError> {
     plan::check_request_id(&request.request_id)?;
     let topic = session.topic(Operation::Delete, request.topic.as_ref())?;
+    role::check_writable(session.node.metadata.table().role())?;
     if request.partitions.len() > topic.partition_count() {
         return Err(ApiError::invalid(
             "partitions",

@@ -107,7 +107,8 @@ pub fn restore_topics(
     live: &BTreeSet<i32>,
     bounds: &Bounds,
 ) -> Result<Command, ApiError> {
-    if restore.cluster.is_some() && restore.rolled_back_ms.is_none() {
+    let is_promotion = restore.role.is_some();
+    if restore.cluster.is_some() && restore.rolled_back_ms.is_none() && !is_promotion {
         check_empty(table)?;
     }
     let (mut planned, brokers) = (table.clone(), eligible_brokers(table) as i32);
@@ -176,6 +177,15 @@ pub fn restore_topics(
         let command = create_topic(&planned, &new, bounds)?;
         if let Command::CreateTopic(placed) = &command {
             topic.partitions.clone_from(&placed.partitions);
+            let is_lowered = placed.replication_factor < topic.replication_factor;
+            if let Some(own) = topic
+                .restore
+                .as_mut()
+                .filter(|_| is_lowered && is_promotion)
+            {
+                own.wanted_factor = topic.replication_factor;
+                own.granted_factor = placed.replication_factor;
+            }
             topic.replication_factor = placed.replication_factor;
         }
         apply(&mut planned, command)?;

@@ -144,6 +144,11 @@ impl Catalog {
         self.restored_from().map_or(0, |from| from.fenced_below)
     }
 
+    /// How far new producer IDs are ahead of those that the time alone gives.
+    pub fn producer_id_offset(&self) -> i64 {
+        (self.restored_from()).map_or(0, |from| from.producer_id_offset)
+    }
+
     /// The next point may have been cut already.
     fn next_number(&self) -> u64 {
         self.0.last_number + 1
@@ -196,6 +201,21 @@ impl Table {
             (catalog.0.points).retain(|point| !store.lost_points.contains(&point.number));
             catalog.drop_unused_states();
         }
+    }
+
+    /// The cluster that replaces this one needs the objects of the point that it continues from.
+    pub(super) fn set_role(&mut self, role: &pb::ClusterRole) -> Result<(), Rejected> {
+        if role.revision != self.role.revision + 1 {
+            return Err(Rejected::RoleChanged);
+        }
+        if let Some(replaced_at) = role.replaced_at.filter(|_| self.role.replaced_at.is_none()) {
+            let mut points = Arc::make_mut(&mut self.backup).0.points.iter_mut();
+            if let Some(point) = points.find(|point| point.number == replaced_at.number) {
+                point.pinned = true;
+            }
+        }
+        self.role = Arc::new(role.clone());
+        Ok(())
     }
 
     pub(super) fn add_point(&mut self, point: &pb::PointRef) -> Result<(), Rejected> {
@@ -283,8 +303,16 @@ impl Table {
             for config in &restore.group_configs {
                 next.set_group_config(config);
             }
+            if let Some(role) = &restore.role {
+                next.set_role(role)?;
+            }
+            if restore.replaces_access {
+                let access = Arc::make_mut(&mut next.access);
+                (access.users).retain(|name, _| restore.kept_users.contains(name));
+                (access.acls, access.quotas) = Default::default();
+            }
             for user in &restore.users {
-                if !self.access.users.contains_key(&user.name) {
+                if !next.access.users.contains_key(&user.name) {
                     next.alter_user(user);
                 }
             }

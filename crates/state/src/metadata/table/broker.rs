@@ -12,7 +12,7 @@ use super::{Rejected, id_bytes, topic_id};
 /// Lowest feature level this version can run at.
 pub const FEATURE_LEVEL_MIN: u32 = 1;
 /// Highest feature level this version can run at.
-pub const FEATURE_LEVEL_MAX: u32 = 20;
+pub const FEATURE_LEVEL_MAX: u32 = 21;
 
 /// A registered broker.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -93,6 +93,7 @@ pub struct Table {
     retired_schema_id: i32,
     continuous_balancing: bool,
     leader_racks: Vec<String>,
+    role: Arc<pb::ClusterRole>,
     requests: Requests,
     /// Replicas to delete, with their brokers.
     tombstones: BTreeMap<u64, i32>,
@@ -183,6 +184,8 @@ pub enum Rejected {
     EpochGranted,
     #[error("the restore point has expired, or its number is taken")]
     UnknownPoint,
+    #[error("the cluster's role changed after the command was planned")]
+    RoleChanged,
     #[error("malformed command: {0}")]
     Malformed(&'static str),
     #[error("a command of a kind unknown to this version")]
@@ -273,6 +276,11 @@ impl Table {
     /// The racks that should lead the topics that list none, in order of preference.
     pub fn leader_racks(&self) -> &[String] {
         &self.leader_racks
+    }
+
+    /// Whether this cluster is a primary or a standby. See [`super::role`].
+    pub fn role(&self) -> &Arc<pb::ClusterRole> {
+        &self.role
     }
 
     /// The next unused replica ID. ID 0 belongs to the metadata group.
@@ -452,6 +460,10 @@ impl Table {
             }
             Command::SetLeaderRacks(set) => {
                 self.leader_racks.clone_from(&set.racks);
+                nothing
+            }
+            Command::SetRole(role) => {
+                self.set_role(role)?;
                 nothing
             }
             Command::SetStore(store) => {

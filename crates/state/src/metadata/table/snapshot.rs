@@ -66,6 +66,8 @@ impl Table {
             retired_schema_id: self.retired_schema_id,
             continuous_balancing: self.continuous_balancing,
             leader_racks: self.leader_racks.clone(),
+            role: (self.role.revision > 0).then(|| (*self.role).clone()),
+            producer_id_offset: 0,
         }
     }
 
@@ -94,6 +96,7 @@ impl Table {
             retired_schema_id: snapshot.retired_schema_id,
             continuous_balancing: snapshot.continuous_balancing,
             leader_racks: snapshot.leader_racks.clone(),
+            role: Arc::new(snapshot.role.clone().unwrap_or_default()),
             ..Table::default()
         };
         for grant in &snapshot.epochs {

@@ -7,6 +7,7 @@ mod operations;
 mod placement;
 mod recover;
 mod replicas;
+mod role;
 mod space;
 
 use std::collections::{BTreeSet, HashMap};

@@ -85,12 +85,21 @@ pub(in crate::drill) async fn read_back(
     topic: &str,
     partitions: i32,
 ) -> Result<BTreeMap<i32, Vec<(u64, u64)>>> {
-    let ends = ends(client, topic, partitions).await?;
+    read_to(client, topic, &ends(client, topic, partitions).await?).await
+}
+
+/// The committed records of a topic up to these offsets, by partition.
+pub(in crate::drill) async fn read_to(
+    client: &Client,
+    topic: &str,
+    ends: &[i64],
+) -> Result<BTreeMap<i32, Vec<(u64, u64)>>> {
+    let partitions = ends.len() as i32;
     let mut consumer = consumer(client, topic, partitions).await?;
     let mut read: BTreeMap<i32, Vec<(u64, u64)>> = (0..partitions)
         .map(|partition| (partition, Vec::new()))
         .collect();
-    while !is_read(&consumer, topic, &ends) {
+    while !is_read(&consumer, topic, ends) {
         let next = tokio::time::timeout(COMMIT_GAP_TIMEOUT, consumer.recv_batch()).await;
         let batch =
             next.map_err(|_| Error::Invalid(format!("cannot read {topic} to its end")))??;

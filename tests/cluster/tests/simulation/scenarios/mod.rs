@@ -19,6 +19,7 @@ mod queues;
 mod seeds;
 mod space;
 mod stale_metadata;
+mod standby;
 mod tiering;
 mod transactions;
 mod trims;

@@ -29,7 +29,10 @@ pub(super) async fn move_partitions(context: &Context) {
         let partition = rand::random_range(0..topic.partitions.len() as i32);
         brokers.shuffle(&mut rand::rng());
         if rand::random_ratio(1, 5) {
-            let racks = brokers[..rand::random_range(0..3)].iter().copied().map(rack);
+            let racks = brokers[..rand::random_range(0..3)]
+                .iter()
+                .copied()
+                .map(rack);
             let result = admin.set_leader_racks(racks.collect()).await;
             tracing::info!(?brokers, is_ok = result.is_ok(), "listed the leader racks");
         }

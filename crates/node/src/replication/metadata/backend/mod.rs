@@ -343,6 +343,7 @@ impl Backend {
         let access = {
             let table = self.committed.table.read();
             self.topology.set_brokers(table.brokers());
+            self.topology.role.store(Arc::clone(table.role()));
             Arc::clone(table.access())
         };
         let rights = &self.committed.acls;

@@ -48,7 +48,7 @@ pub(crate) fn item(topic: &Bytes, partition: i32, offset: i64) -> CommitItem {
     }
 }
 
-async fn fetch(to: Channel, group: &str) -> Result<BTreeMap<i32, i64>, ApiError> {
+pub(crate) async fn fetch(to: Channel, group: &str) -> Result<BTreeMap<i32, i64>, ApiError> {
     let request = FetchOffsetsRequest {
         settled: false,
         group_id: group.to_owned(),

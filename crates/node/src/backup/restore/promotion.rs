@@ -1,0 +1,95 @@
+//! Promotes a standby: one metadata command restores a verified point and changes the role.
+
+use timberline_proto::error::ApiError;
+use timberline_proto::{internal as pb, v1};
+use timberline_state::metadata::role;
+use timberline_tier::backup::{Archive, Choice, PointId, PointStatus};
+
+use super::kind::{Kind, Restore};
+use super::source::Source;
+use super::{command, plan};
+use crate::backup::point_ref;
+use crate::replication::replicas::LocalReplicas;
+
+/// A promotion that has been read from the store.
+pub(in crate::backup) struct Promotion {
+    /// What it will do.
+    pub(in crate::backup) summary: v1::RestorePlan,
+    restore: pb::RestoreTopics,
+    /// The revision of the role for which it is valid.
+    revision: u64,
+}
+
+/// Which users a promotion restores and keeps.
+pub(in crate::backup) struct Users<'a> {
+    pub(in crate::backup) are_restored: bool,
+    /// They keep their passwords, so that the operator is not locked out.
+    pub(in crate::backup) super_users: &'a [String],
+    pub(in crate::backup) enforces_acls: bool,
+}
+
+impl Promotion {
+    /// Reads a point of the primary.
+    ///
+    /// # Errors
+    /// `RESTORE_REJECTED`, or the errors of creating topics.
+    pub(in crate::backup) async fn prepare(
+        replicas: &LocalReplicas,
+        standby: &pb::ClusterRole,
+        (primary, point): (&Archive, PointId),
+        users: Users<'_>,
+    ) -> Result<Promotion, ApiError> {
+        let request = Restore {
+            kind: Kind::Promotion {
+                with_users: users.are_restored,
+            },
+            url: primary.url(),
+            choice: Choice::default(),
+            download: false,
+        };
+        let chosen = (
+            Source::of_primary(replicas, primary),
+            PointStatus::of(point),
+        );
+        let mut notes = Vec::new();
+        let loaded = plan::load(replicas, request.kind, chosen, &mut notes).await?;
+        let mut built = command::build(replicas, &request, &loaded, notes)?;
+        let mut restore = built.command.take().unwrap_or_default();
+        {
+            let table = replicas.metadata.table();
+            restore.role = Some(role::promoted(&table, primary.cluster(), point_ref(point)));
+            let is_kept = |name: &&String| !users.are_restored || users.super_users.contains(name);
+            let own = table
+                .access()
+                .users
+                .keys()
+                .filter(|_| restore.replaces_access);
+            restore.kept_users = own.filter(is_kept).cloned().collect();
+        }
+        built.command = Some(restore.clone());
+        Ok(Promotion {
+            summary: plan::summarize(replicas, built, users.enforces_acls)?,
+            restore,
+            revision: standby.revision,
+        })
+    }
+
+    /// # Errors
+    /// `WRONG_ROLE` if the role has changed since the promotion was decided, or an error of the
+    /// metadata change.
+    pub(in crate::backup) async fn commit(
+        self,
+        replicas: &LocalReplicas,
+    ) -> Result<v1::RestorePlan, ApiError> {
+        let commit = replicas.metadata.change("", |table| {
+            if table.role().revision != self.revision {
+                return Err(role::wrong_role("the cluster's role has just changed"));
+            }
+            plan::finalize(replicas, table, self.restore)
+        });
+        commit.await?;
+        let point = self.summary.point.as_ref().map(|point| point.number);
+        tracing::info!(point, "this cluster has been promoted to primary");
+        Ok(self.summary)
+    }
+}

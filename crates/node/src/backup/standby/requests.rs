@@ -1,0 +1,242 @@
+//! The operator's requests about a cluster's role. They run on the controller, and can be repeated.
+
+use std::time::Duration;
+
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::internal as pb;
+use timberline_proto::v1::{self, RoleState};
+use timberline_state::metadata::role::{self, wrong_role};
+use timberline_tier::backup::Archive;
+
+use super::{cluster_id, commit, exchange, points, prepare_promotion, role_of, status};
+use crate::backup::{Backup, describe_point, why_disabled};
+use crate::base::api_errors::from_tier;
+
+const SWITCHOVER_TIMEOUT_MS: i64 = 60_000;
+const SWITCHOVER_TIMEOUT_MS_MAX: i64 = 3_600_000;
+/// How long a failover looks for a point after the verified one.
+const LAST_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub(crate) fn describe(backup: &Backup) -> v1::RoleStatus {
+    status::describe(backup)
+}
+
+/// Either cluster of a pair can become the primary, and must then take points.
+fn check_backup(backup: &Backup) -> Result<(), ApiError> {
+    why_disabled(backup).map_or(Ok(()), |reason| Err(wrong_role(reason)))
+}
+
+/// Commits a role, and publishes it before the operator turns to the other cluster.
+async fn change(backup: &Backup, next: pb::ClusterRole) -> Result<v1::RoleStatus, ApiError> {
+    commit(backup, next).await?;
+    let role = role_of(backup);
+    // The background task repeats and reports what fails here.
+    let exchange = async {
+        let _ = tokio::join!(
+            exchange::publish(backup),
+            exchange::read_peer(backup, &role)
+        );
+    };
+    let _ = tokio::time::timeout(LAST_SEARCH_TIMEOUT, exchange).await;
+    Ok(describe(backup))
+}
+
+pub(crate) async fn follow(backup: &Backup, url: &str) -> Result<v1::RoleStatus, ApiError> {
+    check_backup(backup)?;
+    let store = backup.replicas.tier.configured()?;
+    let unreadable = |error| ApiError::invalid("url", format!("cannot follow the backup: {error}"));
+    let found = Archive::find(&store.location.at(url), &store.cluster).await;
+    let found = found.map_err(unreadable)?;
+    if found.cluster() == store.cluster {
+        return Err(ApiError::invalid("url", "a cluster cannot follow itself"));
+    }
+    let published: Option<pb::PublishedRole> = found.role().await.map_err(unreadable)?;
+    let primary = published.and_then(|at| at.role).unwrap_or_default();
+    if matches!(
+        role::state(&primary),
+        RoleState::Standby | RoleState::Fenced
+    ) {
+        return Err(wrong_role(format!(
+            "cluster {} is not a primary",
+            found.cluster()
+        )));
+    }
+    let peer = pb::RolePeer {
+        url: found.url().to_owned(),
+        cluster_id: found.cluster().to_owned(),
+        first_point: primary.first_point,
+    };
+    let next = role::follow(&backup.replicas.metadata.table(), peer)?;
+    change(backup, next).await
+}
+
+pub(crate) async fn register(backup: &Backup, url: &str) -> Result<v1::RoleStatus, ApiError> {
+    check_backup(backup)?;
+    let invalid = |message: &str| ApiError::invalid("url", message);
+    let parts = url.trim_end_matches('/').rsplit_once('/');
+    let (url, cluster) = (parts.filter(|(url, id)| !url.is_empty() && id.parse::<uuid::Uuid>().is_ok()))
+        .ok_or_else(|| {
+            invalid("the URL must end with the cluster ID, as `timberline standby status` shows it on the standby")
+        })?;
+    let store = backup.replicas.tier.configured()?;
+    // A wrong URL must not become a source of this broker's store.
+    let standby = Archive::at(&store.location.at(url), cluster).await;
+    let published = async { standby?.role::<pb::PublishedRole>().await }.await;
+    let published = published.map_err(|error| invalid(&from_tier(&error).message))?;
+    let follows = |standby: pb::ClusterRole| role::is_paired_with(&standby, cluster_id(backup));
+    if !published.and_then(|at| at.role).is_some_and(follows) {
+        return Err(invalid(
+            "no standby of this cluster is at the URL; run `timberline standby follow` there first",
+        ));
+    }
+    let peer = pb::RolePeer {
+        url: url.to_owned(),
+        cluster_id: cluster.to_owned(),
+        first_point: 0,
+    };
+    let next = role::register(&backup.replicas.metadata.table(), peer)?;
+    change(backup, next).await
+}
+
+pub(crate) async fn detach(backup: &Backup, is_forced: bool) -> Result<v1::RoleStatus, ApiError> {
+    if role_of(backup).peer.is_none() {
+        return Ok(describe(backup));
+    }
+    let next = role::detach(&backup.replicas.metadata.table(), is_forced)?;
+    change(backup, next).await
+}
+
+pub(crate) async fn switch_over(
+    backup: &Backup,
+    request: v1::SwitchOverRequest,
+) -> Result<v1::RoleStatus, ApiError> {
+    let timeout_ms = match request.timeout_ms {
+        0 => SWITCHOVER_TIMEOUT_MS,
+        ms @ 1..=SWITCHOVER_TIMEOUT_MS_MAX => ms,
+        _ => {
+            return Err(ApiError::invalid(
+                "timeout_ms",
+                "the timeout must be at most an hour",
+            ));
+        }
+    };
+    let role = role_of(backup);
+    if request.cancel {
+        return match role::give_up(&role, "an operator has cancelled it") {
+            Some(next) => change(backup, next).await,
+            None => Ok(describe(backup)),
+        };
+    }
+    let is_done = role::state(&role) == RoleState::Standby
+        && role.replaced_at.is_some()
+        && role.saved_point.is_none();
+    if role.switchover.is_some() || is_done {
+        return Ok(describe(backup));
+    }
+    if let Some(why) = role::why_read_only(&role) {
+        return Err(wrong_role(format!(
+            "{why}; start a switchover on the primary"
+        )));
+    }
+    check_can_switch(backup, &role).await?;
+    let deadline_ms = backup.replicas.clock.now_ms() + timeout_ms;
+    change(backup, role::frozen(&role, deadline_ms)).await
+}
+
+/// Writes are not stopped for a switchover that is known to fail.
+async fn check_can_switch(backup: &Backup, role: &pb::ClusterRole) -> Result<(), ApiError> {
+    check_backup(backup)?;
+    if role.peer.is_none() {
+        return Err(wrong_role(
+            "this cluster has no standby; see `timberline standby register`",
+        ));
+    }
+    let topology = &backup.replicas.topology;
+    let offline = topology
+        .brokers()
+        .keys()
+        .copied()
+        .find(|id| !topology.is_live(*id));
+    if let Some(broker) = offline {
+        return Err(wrong_role(format!(
+            "broker {broker} is offline, and cannot confirm that it refuses writes"
+        )));
+    }
+    exchange::read_peer(backup, role).await?;
+    let unready = status::why_standby_is_unready(backup, &backup.standby.known(role));
+    unready.map_or(Ok(()), |why| Err(wrong_role(why)))
+}
+
+pub(crate) async fn fail_over(
+    backup: &Backup,
+    request: v1::FailOverRequest,
+) -> Result<v1::RestorePlan, ApiError> {
+    let role = role_of(backup);
+    if role::state(&role) != RoleState::Standby {
+        return repeated_failover(backup, &role).await;
+    }
+    let search = async {
+        let _ = tokio::join!(
+            points::verify(backup, &role),
+            exchange::read_peer(backup, &role)
+        );
+    };
+    let _ = tokio::time::timeout(LAST_SEARCH_TIMEOUT, search).await;
+    let (verified, is_registered, lacking) = {
+        let known = backup.standby.known(&role);
+        (
+            known.verified,
+            status::is_registered(backup, &known),
+            known.lacking.clone(),
+        )
+    };
+    let verified = verified.ok_or_else(|| {
+        ApiError::new(Reason::NoRestorePoint, describe(backup).problems.join("; "))
+    })?;
+    let mut promotion =
+        prepare_promotion(backup, &role, verified.id, !request.without_users).await?;
+    let summary = &mut promotion.summary;
+    summary
+        .notes
+        .extend(lacking.map(|what| format!("the later {what}")));
+    if summary.age_ms < 2 * verified.interval_ms {
+        let note = "the primary may still be running; if it is, `timberline standby switchover` there loses nothing";
+        summary.notes.push(note.to_owned());
+    }
+    if !is_registered {
+        let note = "the primary has not registered this standby, so it will not stop by itself";
+        summary.notes.push(note.to_owned());
+    }
+    if request.validate_only {
+        return Ok(promotion.summary);
+    }
+    let summary = promotion.commit(&backup.replicas).await?;
+    let _ = tokio::time::timeout(LAST_SEARCH_TIMEOUT, exchange::publish(backup)).await;
+    Ok(summary)
+}
+
+/// Once the former primary has become a standby, a request is more likely meant for that cluster.
+async fn repeated_failover(
+    backup: &Backup,
+    role: &pb::ClusterRole,
+) -> Result<v1::RestorePlan, ApiError> {
+    let _ = tokio::time::timeout(LAST_SEARCH_TIMEOUT, exchange::read_peer(backup, role)).await;
+    let published = backup.standby.known(role).published.clone();
+    let peer = published.and_then(|at| at.role).unwrap_or_default();
+    let is_repeated = role::state(role) == RoleState::Primary
+        && role::is_paired_with(role, &role.promoted_from)
+        && role::state(&peer) != RoleState::Standby;
+    let Some(point) = role.promoted_at.filter(|_| is_repeated) else {
+        return Err(wrong_role(match role::state(role) {
+            RoleState::Fenced => "this cluster is still saving its last state",
+            _ => "this cluster is not a standby; run a failover on the standby",
+        }));
+    };
+    Ok(v1::RestorePlan {
+        point: Some(describe_point(&point)),
+        source_cluster_id: role.promoted_from.clone(),
+        age_ms: backup.replicas.clock.now_ms() - point.time_ms,
+        notes: vec!["this cluster has already been promoted from the point".to_owned()],
+        ..v1::RestorePlan::default()
+    })
+}

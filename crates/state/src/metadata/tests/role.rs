@@ -1,0 +1,137 @@
+//! Switchovers between two clusters that read any earlier version of each other's role.
+
+use proptest::prelude::*;
+use timberline_proto::internal::{self as pb, metadata_command::Command};
+use timberline_proto::v1::RoleState::{Primary, Standby};
+
+use crate::metadata::plan::STANDBY_LEVEL;
+use crate::metadata::role::{self, Step};
+use crate::metadata::table::Table;
+
+const IDS: [&str; 2] = ["a", "b"];
+
+#[derive(Default)]
+struct Side {
+    table: Table,
+    published: Vec<pb::PublishedRole>,
+    verified: Option<pb::PointRef>,
+}
+
+impl Side {
+    fn apply(&mut self, command: Command) {
+        let command = pb::MetadataCommand {
+            command: Some(command),
+            ..pb::MetadataCommand::default()
+        };
+        self.table.apply(1, &command).unwrap();
+        self.published.push(pb::PublishedRole {
+            role: Some((**self.table.role()).clone()),
+            written_ms: 0,
+            verified: self.verified.filter(|_| self.is(Standby)),
+        });
+    }
+
+    fn is(&self, state: timberline_proto::v1::RoleState) -> bool {
+        role::state(self.table.role()) == state
+    }
+}
+
+fn pair() -> [Side; 2] {
+    let mut sides = [Side::default(), Side::default()];
+    for (at, side) in sides.iter_mut().enumerate() {
+        side.apply(Command::FoundCluster(pb::FoundCluster {
+            feature_level: STANDBY_LEVEL,
+            ..pb::FoundCluster::default()
+        }));
+        let peer = pb::RolePeer {
+            cluster_id: IDS[1 - at].to_owned(),
+            ..pb::RolePeer::default()
+        };
+        let begin = [role::register, role::follow][at];
+        side.apply(Command::SetRole(begin(&side.table, peer).unwrap()));
+    }
+    sides
+}
+
+/// One round of a controller. It reads the peer's role as it was `age` versions ago.
+fn run(sides: &mut [Side; 2], at: usize, (action, age): (u8, usize)) {
+    let peer = &sides[1 - at];
+    let read = peer.published[peer.published.len().saturating_sub(1 + age)].clone();
+    let newest = peer.table.backup().newest().copied();
+    let side = &mut sides[at];
+    let own = (**side.table.role()).clone();
+    let next = match action {
+        0 if side.is(Primary) => Some(role::frozen(&own, 1)),
+        1 => role::give_up(&own, "cancelled"),
+        _ if role::needs_last_point(&own) => {
+            let point = pb::PointRef {
+                number: side.table.backup().last_number() + 1,
+                ..pb::PointRef::default()
+            };
+            side.apply(Command::AddPoint(point));
+            Some(role::with_last_point(&own, point))
+        }
+        _ => match role::step(&own, IDS[at], Some(&read), 0) {
+            Step::Change(next) => Some(*next),
+            Step::Promote(_) => Some(role::promoted(
+                &side.table,
+                IDS[1 - at],
+                side.verified.unwrap(),
+            )),
+            Step::Wait => None,
+        },
+    };
+    side.verified = newest;
+    side.apply(next.map_or(Command::LoginSecret(Default::default()), Command::SetRole));
+}
+
+proptest! {
+    #[test]
+    fn two_clusters_are_never_both_primary_and_one_becomes_it(
+        rounds in prop::collection::vec((0..2_usize, (0..8_u8, prop_oneof![Just(0), 0..40_usize])), 0..200),
+    ) {
+        let mut sides = pair();
+        for (at, round) in rounds {
+            run(&mut sides, at, round);
+            prop_assert!(!sides.iter().all(|side| side.is(Primary)));
+            prop_assert!(sides.iter().all(|side| side.table.role().saved_point.is_none()));
+        }
+        (0..12).for_each(|round| run(&mut sides, round % 2, (2, 0)));
+        for state in [Primary, Standby] {
+            prop_assert!(sides.iter().any(|side| side.is(state)));
+        }
+    }
+}
+
+#[test]
+fn the_first_format_of_leader_racks_and_roles_opens() {
+    let fixture = include_str!("../../../tests/fixtures/regions-v1/metadata.hex");
+    let (mut table, mut seen) = (Table::default(), Vec::new());
+    for (index, line) in (1..).zip(fixture.lines().skip(1)) {
+        let digits = (0..line.len()).step_by(2).map(|at| &line[at..at + 2]);
+        let bytes = Vec::from_iter(digits.map(|at| u8::from_str_radix(at, 16).unwrap()));
+        (table.apply(index, &prost::Message::decode(bytes.as_slice()).unwrap())).unwrap();
+        let (racks, offset) = (
+            table.leader_racks().join(","),
+            table.backup().producer_id_offset(),
+        );
+        seen.push((racks, role::state(table.role()).as_str_name(), offset));
+        let (mut copy, image) = (Table::default(), Command::Image(table.snapshot()));
+        let image = pb::MetadataCommand {
+            command: Some(image),
+            request_id: String::new(),
+        };
+        copy.apply(index, &image).unwrap();
+        assert_eq!(copy, table);
+    }
+    let expected = [
+        ("a", "ROLE_STATE_FENCED", 0),
+        ("b,c", "ROLE_STATE_FENCED", 0),
+        ("b,c", "ROLE_STATE_STANDBY", 0),
+        ("b,c", "ROLE_STATE_PRIMARY", 9),
+    ];
+    assert_eq!(
+        seen,
+        expected.map(|(racks, state, offset)| (racks.to_owned(), state, offset))
+    );
+}

@@ -1,0 +1,225 @@
+//! A primary and a standby. `region` has the clusters and their stores, and `faults` a random workload.
+
+mod faults;
+mod region;
+
+use std::time::Duration;
+
+use timberline_client::{
+    Acl, AclOperation, AclResource, Failover, NewTopic, ProducerRecord, Reason, RoleState,
+    TopicRestore,
+};
+use timberline_test_cluster::*;
+use tokio::time::sleep;
+
+use self::region::Region;
+use super::groups::{commit, fetch, item};
+use super::operations::metric;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn reason<T: std::fmt::Debug>(result: timberline_client::Result<T>) -> Option<Reason> {
+    result.unwrap_err().reason()
+}
+
+async fn write(region: &Region, value: &'static str) {
+    let record = ProducerRecord::value("t", value);
+    region.write(record).await.unwrap();
+}
+
+async fn assert_read_only(region: &Region) {
+    let written = put(region.cluster.at(1).channel(), once("t", 0, "no", None)).await;
+    assert_eq!(written.unwrap_err().reason, Some(Reason::ClusterReadOnly));
+}
+
+/// Waits until the standby has everything that has been written.
+async fn catch_up(primary: &Region, standby: &Region) {
+    let take = async || primary.admin.create_restore_point(false, false).await.ok();
+    let point = until("a point is taken", take).await;
+    until("the point is verified", async || {
+        let verified = standby.admin.describe_role().await.ok()?.verified_point?;
+        (verified.number >= point.number).then_some(())
+    })
+    .await;
+}
+
+#[apply(scenario!)]
+async fn a_standby_refuses_writes_and_mistaken_requests() {
+    let [primary, standby] = Region::pair(1, |_| {}).await;
+    let topic = NewTopic::new("t", 1);
+    primary.admin.create_topic(topic.clone()).await.unwrap();
+    let wrong = Some(Reason::WrongRole);
+    assert_eq!(reason(standby.admin.create_topic(topic).await), wrong);
+    assert_eq!(reason(standby.admin.switch_over(MINUTE).await), wrong);
+    assert_eq!(
+        reason(primary.admin.fail_over(Failover::default()).await),
+        wrong
+    );
+    assert_eq!(reason(primary.admin.discard_restore_points().await), wrong);
+    let own = primary.replica_url();
+    for url in [&own, "/nowhere", ""] {
+        let registered = primary.admin.register_standby(url).await;
+        assert_eq!(reason(registered), Some(Reason::InvalidArgument));
+    }
+    let loss = metric(standby.cluster.at(1), "timberline_standby_loss_seconds").await;
+    assert!(loss > 0.0 && loss < 4.0, "{loss}");
+
+    standby.admin.detach_cluster(false).await.unwrap();
+    standby
+        .admin
+        .create_topic(NewTopic::new("t", 1))
+        .await
+        .unwrap();
+    assert_eq!(reason(standby.admin.follow_primary(&own).await), wrong);
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(reason(primary.admin.switch_over(MINUTE).await), wrong);
+    write(&primary, "still").await;
+}
+
+#[apply(scenario!)]
+async fn a_switchover_and_its_return_carry_records_offsets_and_acls() {
+    let [first, second] = Region::pair(3, |_| {}).await;
+    first
+        .admin
+        .create_topic(NewTopic::new("t", 1))
+        .await
+        .unwrap();
+    let acl = |user: &str| Acl {
+        resource: AclResource::Topic,
+        name: "t".to_owned(),
+        prefix: false,
+        user: user.to_owned(),
+        host: "*".to_owned(),
+        operation: AclOperation::Read,
+        deny: false,
+    };
+    first.admin.alter_acls(&[acl("old")], &[]).await.unwrap();
+    let commit_offset = async |region: &Region, offset| {
+        let mut item = item(&Default::default(), 0, offset);
+        item.topic = Some(by_name("t"));
+        until("an offset is committed", async || {
+            let channel = region.cluster.at(1).channel();
+            let committed = commit(channel, "g", None, vec![item.clone()]).await;
+            committed.ok().filter(|errors| errors[0].is_none())
+        })
+        .await;
+    };
+    write(&first, "a").await;
+    commit_offset(&first, 1).await;
+    first.admin.switch_over(MINUTE).await.unwrap();
+    let replaced = first.until_state(RoleState::Standby).await;
+    assert_eq!(replaced.saved_point, None);
+    assert_read_only(&first).await;
+    let repeated = first.admin.switch_over(MINUTE).await.unwrap();
+    assert_eq!(repeated.state, RoleState::Standby);
+    assert_eq!(second.read("t", 0).await, ["a"]);
+
+    write(&second, "b").await;
+    commit_offset(&second, 2).await;
+    let replaced = second.admin.alter_acls(&[acl("new")], &[acl("old")]).await;
+    replaced.unwrap();
+    // The first cluster's points expire, except the one that the second has continued from.
+    sleep(Duration::from_secs(30)).await;
+    let health = first.admin.cluster_health().await.unwrap();
+    let mut warnings = health.warnings.values().flatten();
+    assert!(
+        warnings.all(|text| text.contains("in memory") || text.contains("ACLs")),
+        "{:?}",
+        health.warnings
+    );
+    second.admin.switch_over(MINUTE).await.unwrap();
+    second.until_state(RoleState::Standby).await;
+    assert_eq!(first.read("t", 0).await, ["a", "b"]);
+    let offsets = until("the group is loaded", async || {
+        fetch(first.cluster.at(1).channel(), "g").await.ok()
+    });
+    assert_eq!(offsets.await, [(0, 2)].into());
+    assert_eq!(first.admin.list_acls().await.unwrap(), [acl("new")]);
+}
+
+#[apply(scenario!)]
+async fn a_switchover_to_a_standby_that_is_behind_leaves_the_primary_writable() {
+    let [primary, standby] = Region::pair(1, |_| {}).await;
+    primary
+        .admin
+        .create_topic(NewTopic::new("t", 1))
+        .await
+        .unwrap();
+    primary.lag_ms.set(None);
+    write(&primary, "a").await;
+    primary
+        .admin
+        .switch_over(Duration::from_secs(5))
+        .await
+        .unwrap();
+    assert_read_only(&primary).await;
+    let resumed = primary.until_state(RoleState::Primary).await;
+    assert!(resumed.cancellation.is_some());
+    write(&primary, "b").await;
+
+    // The point that the standby would continue from outlasts the retention.
+    sleep(Duration::from_secs(90)).await;
+    let behind = standby.admin.describe_role().await.unwrap();
+    assert!(
+        behind.problems[0].starts_with("a failover would lose 9"),
+        "{behind:?}"
+    );
+    let kept = primary.admin.list_restore_points().await.unwrap().points[0];
+    assert_eq!(kept.number, behind.verified_point.unwrap().number);
+    primary.lag_ms.set(Some(0));
+    assert_eq!(
+        standby.until_ready(RoleState::Standby).await.cancellation,
+        None
+    );
+    assert_eq!(primary.read("t", 0).await, ["a", "b"]);
+}
+
+#[apply(scenario!)]
+async fn an_isolated_primary_has_its_producers_fenced_and_keeps_its_last_records() {
+    let [mut old, new] = Region::pair(1, |_| {}).await;
+    old.admin.create_topic(NewTopic::new("t", 1)).await.unwrap();
+    write(&old, "copied").await;
+    catch_up(&old, &new).await;
+    old.lag_ms.set(None);
+    new.lag_ms.set(None);
+    write(&old, "before").await;
+    let mut dry_run = Failover::default();
+    dry_run.validate_only = true;
+    new.admin.fail_over(dry_run).await.unwrap();
+    new.until_state(RoleState::Standby).await;
+    let promoted = new.admin.fail_over(Failover::default()).await.unwrap();
+    let repeated = new.admin.fail_over(Failover::default()).await.unwrap();
+    assert_eq!(repeated.point.number, promoted.point.number);
+    assert_eq!(new.read("t", 0).await, ["copied"]);
+
+    // A restart makes the old primary reserve later producer IDs.
+    sleep(Duration::from_secs(30)).await;
+    old.crash().await;
+    old.cluster.start_all().await;
+    write(&old, "after").await;
+    let stray = once(
+        "t",
+        0,
+        "stray",
+        Some((old.cluster.at(1).new_producer().await, 0)),
+    );
+    let error = put(new.cluster.at(1).channel(), stray).await.unwrap_err();
+    assert_eq!(error.reason, Some(Reason::ProducerFenced));
+
+    new.lag_ms.set(Some(0));
+    let stopped = old.until_state(RoleState::Standby).await;
+    assert_read_only(&old).await;
+    assert_eq!(
+        reason(old.admin.detach_cluster(false).await),
+        Some(Reason::WrongRole)
+    );
+    sleep(Duration::from_secs(40)).await;
+    let points = old.admin.list_restore_points().await.unwrap().points;
+    let saved = stopped.saved_point.unwrap().number;
+    let numbers = Vec::from_iter(points.iter().map(|point| point.number));
+    assert_eq!(numbers, [promoted.point.number, saved]);
+    let mut restore = TopicRestore::new("t", "lost");
+    (restore.url, restore.number) = (Some(stopped.url), Some(saved));
+    new.admin.restore_topic(restore).await.unwrap();
+    assert_eq!(new.read("lost", 0).await, ["copied", "before", "after"]);
+}
