@@ -98,9 +98,9 @@ impl Registry {
     ) -> Result<(Result<Outcome, Error>, Option<(uuid::Uuid, i64)>), ApiError> {
         self.catch_up().await?;
         self.setup().usable?;
-        let (body, retired_id) = (body.clone(), self.setup().retired_id);
+        let (body, earlier) = (body.clone(), self.setup().predecessors);
         self.compute(&self.api_workers, move |view| {
-            let request = request.with_highest_id(view.highest_id(retired_id));
+            let request = request.with_highest_id(view.highest_id(earlier));
             (
                 handle(&view.state, &rights, &request, &body),
                 view.topic.zip(Some(view.position.next_offset)),
@@ -125,7 +125,7 @@ impl Registry {
         let view = self.view.read().await;
         view.check_complete(Some(partition.topic))?;
         let (records, offset) = (
-            view.reservation(self.setup().retired_id),
+            view.reservation(self.setup().predecessors),
             view.position.next_offset,
         );
         drop(view);

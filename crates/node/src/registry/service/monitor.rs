@@ -97,7 +97,7 @@ impl Registry {
     /// replaceable even if its topic cannot be read.
     pub(crate) async fn id_bound(&self) -> i32 {
         let is_current = self.catch_up().await.is_ok();
-        match self.view.read().await.highest_id(self.setup().retired_id) {
+        match self.view.read().await.highest_id(self.setup().predecessors) {
             0 if is_current => 0,
             highest => highest + crate::registry::IDS_SKIPPED.min((i32::MAX - highest) / 2),
         }

@@ -6,6 +6,7 @@ use timberline_state::metadata::table::Table;
 use timberline_state::topic::schemas::{DEFAULT_TOPIC, SchemaSettings};
 use uuid::Uuid;
 
+use super::view::Predecessors;
 use crate::registry::topic::{check_no_earlier, not_enabled};
 
 #[derive(Clone)]
@@ -15,7 +16,7 @@ pub(super) struct Setup {
     pub(super) usable: Result<(), ApiError>,
     /// Whether a topic validates its records although the registry is not usable.
     pub(super) is_missed: bool,
-    pub(super) retired_id: i32,
+    pub(super) predecessors: Predecessors,
 }
 
 impl Setup {
@@ -30,11 +31,16 @@ impl Setup {
             && table
                 .topics()
                 .any(|topic| SchemaSettings::of(&topic.config).validates());
+        let restored =
+            registry_topic(table).and_then(|topic| topic.restore.as_ref()?.partitions.first());
         Setup {
             topic,
             usable,
             is_missed,
-            retired_id: table.retired_schema_id(),
+            predecessors: Predecessors {
+                retired_id: table.retired_schema_id(),
+                restored_end: restored.map_or(0, |partition| partition.end),
+            },
         }
     }
 }

@@ -9,6 +9,15 @@ use uuid::Uuid;
 
 use crate::registry::IDS_SKIPPED;
 
+/// What the metadata knows about IDs that the log may lack.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Predecessors {
+    /// The highest ID of earlier registries.
+    pub(super) retired_id: i32,
+    /// The records below this offset are from a restore point, whose source may have continued.
+    pub(super) restored_end: i64,
+}
+
 #[derive(Default)]
 pub(super) struct View {
     pub(super) state: State,
@@ -41,28 +50,36 @@ impl View {
         }
     }
 
-    /// The number of IDs that the owner must skip, given the highest one of earlier registries.
-    fn ids_to_skip(&self, retired_id: i32) -> i32 {
-        let was_recovered = self.position.term >= self.reserved_in + TERM_STRIDE / 2;
+    /// The number of IDs that the owner must skip.
+    fn ids_to_skip(&self, earlier: Predecessors) -> i32 {
+        // A restore appends the source's reservations again, in its own term.
+        let is_own = self.state.reserved_at() >= Some(earlier.restored_end);
+        let reserved_in = if is_own { self.reserved_in } else { 0 };
+        let was_recovered = self.position.term >= reserved_in + TERM_STRIDE / 2;
         let was_trimmed = self.position.log_start > self.state.reserved_at().unwrap_or(0);
         let lost = if was_recovered || was_trimmed {
             IDS_SKIPPED
         } else {
             0
         };
-        lost.saturating_add(retired_id.saturating_sub(self.state.highest_id()).max(0))
+        lost.saturating_add(
+            earlier
+                .retired_id
+                .saturating_sub(self.state.highest_id())
+                .max(0),
+        )
     }
 
     /// The highest ID that a record may have.
-    pub(super) fn highest_id(&self, retired_id: i32) -> i32 {
+    pub(super) fn highest_id(&self, earlier: Predecessors) -> i32 {
         self.state
             .highest_id()
-            .saturating_add(self.ids_to_skip(retired_id))
+            .saturating_add(self.ids_to_skip(earlier))
     }
 
     /// The records that must precede the owner's next change.
-    pub(super) fn reservation(&self, retired_id: i32) -> Vec<Record> {
-        self.state.reservation(self.ids_to_skip(retired_id))
+    pub(super) fn reservation(&self, earlier: Predecessors) -> Vec<Record> {
+        self.state.reservation(self.ids_to_skip(earlier))
     }
 
     /// Whether the log may have lost records that were applied, or tombstones that were not.
@@ -132,21 +149,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_skipped_once_after_an_unclean_recovery() {
-        let mut view = View::empty(Some(Uuid::max()));
-        assert_eq!(view.reservation(0), []);
+    fn ids_are_skipped_once_after_each_recovery_or_restore() {
+        let (mut view, none) = (View::empty(Some(Uuid::max())), Predecessors::default());
+        assert_eq!(view.reservation(none), []);
         view.position.term = TERM_STRIDE;
         let mut builder = timberline_record::BatchBuilder::with_options(Default::default());
-        for Record { key, value } in view.reservation(0) {
+        for Record { key, value } in view.reservation(none) {
             builder
                 .append(0, Some(&key), value.as_deref(), &[])
                 .unwrap();
         }
         view.extend(&builder.build(None).unwrap()).unwrap();
         assert_eq!(
-            (view.position.next_offset, view.reservation(0)),
+            (view.position.next_offset, view.reservation(none)),
             (1, Vec::new())
         );
+        let restored = Predecessors {
+            restored_end: 1,
+            ..none
+        };
+        assert_eq!(view.highest_id(restored), 2 * IDS_SKIPPED);
     }
 
     #[test]
