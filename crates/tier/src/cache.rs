@@ -22,7 +22,7 @@ use timberline_record::crc32c;
 use timberline_runtime::sync::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use self::files::Files;
+use self::files::{FILE_BYTES_MIN, Files};
 use crate::error::{Error, Result};
 use crate::format::corrupt;
 use crate::runtime::blocking;
@@ -189,6 +189,31 @@ impl BlockCache {
         let bytes = download.await.map_err(|_| Error::stopping())?;
         self.take_unread(block);
         bytes
+    }
+
+    pub(crate) fn contains(&self, block: &Block) -> bool {
+        self.files.contains(block)
+    }
+
+    /// Makes these the newest blocks of the cache, and adds their size to `used`. Returns false, and
+    /// does nothing, if that would exceed the cache's size.
+    pub(crate) async fn prefetch(
+        self: &Arc<Self>,
+        blocks: &[Block],
+        used: &mut u64,
+    ) -> Result<bool> {
+        let size = |block: &Block| u64::from(block.len).next_multiple_of(FILE_BYTES_MIN);
+        *used += blocks.iter().map(size).sum::<u64>();
+        if *used > self.files.limit() {
+            return Ok(false);
+        }
+        let missing = Vec::from_iter(blocks.iter().filter(|block| !self.contains(block)));
+        blocks.iter().for_each(|block| self.files.mark_read(block));
+        self.read_ahead(blocks);
+        for block in missing {
+            self.get(block).await?;
+        }
+        Ok(true)
     }
 
     /// Allows a block that a long replay has passed to be replaced early.

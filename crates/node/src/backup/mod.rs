@@ -205,7 +205,12 @@ impl Backup {
 
     /// Whether the cluster accepts writes, so that new points are useful.
     pub(crate) fn is_primary(&self) -> bool {
-        role::state(self.replicas.metadata.table().role()) == v1::RoleState::Primary
+        self.replicas.topology.is_primary()
+    }
+
+    /// Whether a promotion may still need the blocks that this broker has prefetched.
+    pub(crate) fn needs_prefetched(&self) -> bool {
+        !self.is_primary() || restore::is_loading(&self.replicas)
     }
 
     /// Whether restore points exist or are being taken, so that deletions must consider them.

@@ -70,6 +70,11 @@ fn unfinished_replicas(replicas: &LocalReplicas) -> Vec<Arc<Partition>> {
         .collect()
 }
 
+/// Whether a local replica still lacks records of its restore point.
+pub(super) fn is_loading(replicas: &LocalReplicas) -> bool {
+    (unfinished_replicas(replicas).iter()).any(|partition| partition.is_loading())
+}
+
 /// The progress of the restored partitions that this broker leads.
 pub(crate) fn local_progress(backup: &Backup) -> pb::RestoreProgress {
     let replicas = &*backup.replicas;

@@ -2,11 +2,12 @@
 //!
 //! Three loops share [`Known`], and none waits for another's requests to the store. `exchange` reads the
 //! peer's role, acts on it and publishes its own. `points` verifies the primary's points on a standby, and takes
-//! the last one on a primary. `requests` has the operator's calls, and `status` the reports.
+//! the last one on a primary. `requests` has the operator's calls, and `status` the reports. `prefetch` runs on every broker.
 //! [`timberline_state::metadata::role`] makes the decisions.
 
 mod exchange;
 mod points;
+mod prefetch;
 pub(crate) mod requests;
 mod status;
 
@@ -123,13 +124,16 @@ pub(super) async fn run(controller: &Controller, backup: &Backup, task: &Task) {
             }
         }
     };
+    let prefetch_problem = Mutex::default();
+    let prefetch = prefetch::run(backup, &prefetch_problem);
     let reports = async {
         loop {
             let role = next_round(backup).await;
-            task.report(role.and_then(|role| status::warning(backup, &role)));
+            let warning = role.and_then(|role| status::warning(backup, &role));
+            task.report(warning.or_else(|| prefetch_problem.lock().clone()));
         }
     };
-    tokio::join!(exchange, points, reports);
+    tokio::join!(exchange, points, prefetch, reports);
 }
 
 /// Waits for the next round. Returns the role if this is the controller of a cluster that has one.

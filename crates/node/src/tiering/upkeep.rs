@@ -44,7 +44,9 @@ pub(super) async fn run(
             tokio::time::sleep(delay).await;
             let (bucket, directory) = (Arc::clone(&store.bucket), Arc::clone(&replicas.directory));
             let retain = move || bucket.retain_topics(|topic| directory.by_id(topic).is_some());
-            propagate_panic(timberline_runtime::spawn_blocking(retain).await);
+            if !backup.needs_prefetched() {
+                propagate_panic(timberline_runtime::spawn_blocking(retain).await);
+            }
             warn_of_other_clusters(controller, &store.bucket).await;
             let deletes =
                 controller.metadata.is_controller() && !store.is_contested.load(Ordering::Relaxed);

@@ -223,7 +223,7 @@ impl Inventory {
         if !is_suspect && self.is_listed(&name, end).await? {
             return Ok(None);
         }
-        let read = async { log.read_extent(extent).await.err() };
+        let read = async { log.read_extent(extent, Source::Store).await.err() };
         let loss = self.read_once((&name, extent.pos), read).await?;
         if loss.is_none() && self.is_outdated && extent.len > 0 {
             // An object appears as a whole, so the pack's other extents need no request.

@@ -31,9 +31,11 @@ pub struct SavedLog {
     pub(super) pointer: TierPointer,
 }
 
+type Frames = Vec<(FrameHeader, Bytes)>;
+
 /// All batches with offsets below `next`, from the requested offset on.
 struct Piece {
-    frames: Vec<(FrameHeader, Bytes)>,
+    frames: Frames,
     next: i64,
     /// Transactions below this offset are committed, and may lack their markers.
     purged_below: i64,
@@ -71,21 +73,43 @@ impl SavedLog {
         &extents[extents.partition_point(|extent| extent.next <= offset)..]
     }
 
-    pub(super) async fn read_extent(&self, extent: &Extent) -> Result<Vec<(FrameHeader, Bytes)>> {
-        let block = Block {
+    fn block_of(&self, extent: &Extent) -> Block {
+        Block {
             object: extent.pack.name(&self.cluster).into(),
             pos: extent.pos,
             len: extent.len,
             crc: extent.crc,
-        };
-        let read = async {
-            if block.len == 0 {
-                return Ok(Vec::new());
+        }
+    }
+
+    /// Reads consecutive blocks of one object. The cache is used only if it has them all.
+    async fn read_blocks(&self, blocks: &[Block], source: Source) -> Result<Frames> {
+        let (bucket, mut read) = (&self.objects.bucket, Vec::new());
+        let cache = (bucket.cache.as_ref()).filter(|cache| {
+            source == Source::Cache && blocks.iter().all(|block| cache.contains(block))
+        });
+        if let Some(cache) = cache {
+            for block in blocks {
+                read.extend(frames(&block.object, cache.get(block).await?)?);
             }
-            let mut run = Run::open(&*self.objects.bucket.store, &block, &block).await?;
-            frames(&block.object, block.verify(run.next(&block).await?)?)
-        };
-        (read.await).map_err(|error| error.at_offsets(extent.first, extent.next))
+        } else if let Some((first, last)) = blocks.first().zip(blocks.last()) {
+            let mut run = Run::open(&*bucket.store, first, last).await?;
+            for block in blocks {
+                read.extend(frames(
+                    &block.object,
+                    block.verify(run.next(block).await?)?,
+                )?);
+            }
+        }
+        Ok(read)
+    }
+
+    pub(super) async fn read_extent(&self, extent: &Extent, source: Source) -> Result<Frames> {
+        if extent.len == 0 {
+            return Ok(Vec::new());
+        }
+        let read = self.read_blocks(&[self.block_of(extent)], source).await;
+        read.map_err(|error| error.at_offsets(extent.first, extent.next))
     }
 
     async fn read_tail(&self, offset: i64) -> Result<Piece> {
@@ -96,7 +120,7 @@ impl SavedLog {
             .ok_or_else(|| corrupt("a pack's index").at_offsets(offset, self.entry.end))?;
         let reads: Vec<_> = extents
             .iter()
-            .map(|extent| self.read_extent(extent))
+            .map(|extent| self.read_extent(extent, Source::Cache))
             .collect();
         Ok(Piece {
             frames: try_join_all(reads).await?.concat(),
@@ -105,7 +129,8 @@ impl SavedLog {
         })
     }
 
-    async fn read_uploaded(&self, offset: i64) -> Result<Piece> {
+    /// The next blocks from an uploaded offset on, and their piece without its frames.
+    async fn find_uploaded(&self, offset: i64) -> Result<(Vec<Block>, Piece)> {
         let (objects, offsets) = (&self.objects, offset..self.pointer.uploaded);
         let manifest = objects.manifest(&self.pointer, Source::Cache).await?;
         let row = manifest.find(offsets, |_| true).await?;
@@ -114,7 +139,7 @@ impl SavedLog {
         let segment = objects.segment(&row, Source::Cache).await?;
         let all = segment.blocks_of(&row);
         let numbers = all.start..all.end.min(all.start + RUN_BLOCKS_MAX);
-        let mut piece = Piece {
+        let piece = Piece {
             frames: Vec::new(),
             next: match numbers.end < all.end {
                 true => segment.index.blocks[numbers.end - 1].next,
@@ -122,20 +147,43 @@ impl SavedLog {
             },
             purged_below: manifest.purged_below(),
         };
-        let blocks = segment.blocks(numbers);
-        let read = async {
-            if let Some((first, last)) = blocks.first().zip(blocks.last()) {
-                let mut run = Run::open(&*objects.bucket.store, first, last).await?;
-                for block in &blocks {
-                    let bytes = block.verify(run.next(block).await?)?;
-                    piece.frames.extend(frames(&segment.name, bytes)?);
-                }
-            }
-            Ok::<_, Error>(())
+        Ok((segment.blocks(numbers), piece))
+    }
+
+    async fn read_uploaded(&self, offset: i64) -> Result<Piece> {
+        let (blocks, piece) = self.find_uploaded(offset).await?;
+        let read = self.read_blocks(&blocks, Source::Cache).await;
+        Ok(Piece {
+            frames: read.map_err(|error| error.at_offsets(offset, piece.next))?,
+            ..piece
+        })
+    }
+
+    /// Downloads the log into the broker's cache, where [`SavedLog::read`] finds it. `used` counts the
+    /// bytes of all logs that must stay there together. Returns false if the log does not fit.
+    ///
+    /// # Errors
+    /// As [`SavedLog::read`].
+    pub async fn prefetch(&self, used: &mut u64) -> Result<bool> {
+        let Some(cache) = &self.objects.bucket.cache else {
+            return Ok(false);
         };
-        let read = read.await;
-        read.map_err(|error| error.at_offsets(offset, piece.next))?;
-        Ok(piece)
+        let mut offset = self.entry.log_start;
+        while offset < self.pointer.uploaded {
+            let (blocks, piece) = self.find_uploaded(offset).await?;
+            if !cache.prefetch(&blocks, used).await? {
+                return Ok(false);
+            }
+            offset = piece.next;
+        }
+        let extents = (self.extents_from(offset).iter()).filter(|extent| extent.len > 0);
+        let blocks = Vec::from_iter(extents.map(|extent| self.block_of(extent)));
+        for block in blocks.chunks(1) {
+            if !cache.prefetch(block, used).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Returns some of the batches that end after `offset`, and an empty list after the last one.
@@ -224,7 +272,7 @@ impl SavedLog {
             for extents in extents.chunks(VERIFY_ROWS) {
                 let reads: Vec<_> = extents
                     .iter()
-                    .map(|extent| self.read_extent(extent))
+                    .map(|extent| self.read_extent(extent, Source::Store))
                     .collect();
                 errors.extend(join_all(reads).await.into_iter().filter_map(Result::err));
             }

@@ -20,7 +20,7 @@ use timberline_runtime::sync::Mutex;
 use super::Block;
 
 /// File sizes are rounded up to this, which also bounds the number of files.
-const FILE_BYTES_MIN: u64 = 16 << 10;
+pub(super) const FILE_BYTES_MIN: u64 = 16 << 10;
 /// This many released blocks stay, for readers that follow closely.
 const RELEASED_MIN: usize = 32;
 /// Maximum number of released blocks that are tracked. Older ones stay like any other.
@@ -116,7 +116,7 @@ impl Files {
         self.state.lock().bytes
     }
 
-    fn limit(&self) -> u64 {
+    pub(super) fn limit(&self) -> u64 {
         self.limit.load(Ordering::Relaxed)
     }
 
