@@ -278,6 +278,9 @@ fn whole_point(
     };
     if restore.replaces_topics {
         check_can_replace(replicas)?;
+    }
+    // A consumer that outlives a promotion must not continue at an offset that is used again.
+    if restore.replaces_topics || is_promotion {
         renew_ids(&mut restore.topics);
         plan.notes.push("the topics get new IDs".to_owned());
     }
