@@ -220,7 +220,7 @@ async fn change_roles(regions: &mut [Region; 2], acked: &Acknowledged) {
 
 #[apply(scenario!)]
 async fn roles_change_under_faults() {
-    let mut regions = Region::pair(3, |_| {}).await;
+    let mut regions = Region::pair([3, 3]).await;
     for (topic, partitions) in [(LEDGER, 2), (EVENTS, 1)] {
         let created = regions[0]
             .admin

@@ -3,11 +3,12 @@
 mod faults;
 mod region;
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use timberline_client::{
-    Acl, AclOperation, AclResource, Failover, NewTopic, ProducerRecord, Reason, RoleState,
-    TopicRestore,
+    Acl, AclOperation, AclResource, Client, ClientOptions, ConsumerOptions, DELIVER_AT_HEADER,
+    Failover, NewTopic, Position, ProducerRecord, Reason, RoleState, TopicRestore,
+    TransactionOptions,
 };
 use timberline_test_cluster::*;
 use tokio::time::sleep;
@@ -45,7 +46,7 @@ async fn catch_up(primary: &Region, standby: &Region) {
 
 #[apply(scenario!)]
 async fn a_standby_refuses_writes_and_mistaken_requests() {
-    let [primary, standby] = Region::pair(1, |_| {}).await;
+    let [primary, standby] = Region::pair([1, 1]).await;
     let topic = NewTopic::new("t", 1);
     primary.admin.create_topic(topic.clone()).await.unwrap();
     let wrong = Some(Reason::WrongRole);
@@ -78,7 +79,7 @@ async fn a_standby_refuses_writes_and_mistaken_requests() {
 
 #[apply(scenario!)]
 async fn a_switchover_and_its_return_carry_records_offsets_and_acls() {
-    let [first, second] = Region::pair(3, |_| {}).await;
+    let [first, second] = Region::pair([3, 1]).await;
     first
         .admin
         .create_topic(NewTopic::new("t", 1))
@@ -106,6 +107,28 @@ async fn a_switchover_and_its_return_carry_records_offsets_and_acls() {
     };
     write(&first, "a").await;
     commit_offset(&first, 1).await;
+    // The former primary can neither deliver this record nor abort this transaction.
+    let delays = NewTopic::new("later", 1).config("delivery.target", "due");
+    for topic in [NewTopic::new("due", 1), delays] {
+        first.admin.create_topic(topic).await.unwrap();
+    }
+    let due_ms = (timberline_runtime::wall_time()
+        .duration_since(UNIX_EPOCH)
+        .unwrap())
+    .as_millis()
+        + 10_000;
+    let delayed = ProducerRecord::value("later", "x")
+        .with_header_value(DELIVER_AT_HEADER, due_ms.to_string());
+    first.write(delayed).await.unwrap();
+    let options = TransactionOptions::default().timeout(Duration::from_secs(10));
+    let mut producer = first
+        .client
+        .transactional_producer("p", options)
+        .await
+        .unwrap();
+    let open = producer.transaction().await.unwrap();
+    open.send(ProducerRecord::value("t", "open")).await.unwrap();
+    open.flush().await.unwrap();
     first.admin.switch_over(MINUTE).await.unwrap();
     let replaced = first.until_state(RoleState::Standby).await;
     assert_eq!(replaced.saved_point, None);
@@ -127,19 +150,26 @@ async fn a_switchover_and_its_return_carry_records_offsets_and_acls() {
         "{:?}",
         health.warnings
     );
+    let listed = first.admin.list_transactions("", None).await.unwrap();
+    assert_eq!((listed.transactions.len(), listed.errors.len()), (1, 0));
+    assert_eq!(second.read("due", 0).await, ["x"]);
     second.admin.switch_over(MINUTE).await.unwrap();
     second.until_state(RoleState::Standby).await;
     assert_eq!(first.read("t", 0).await, ["a", "b"]);
+    assert!(open.commit().await.is_err());
     let offsets = until("the group is loaded", async || {
         fetch(first.cluster.at(1).channel(), "g").await.ok()
     });
     assert_eq!(offsets.await, [(0, 2)].into());
+    let topics = first.admin.list_topics(false).await.unwrap();
+    let topic = topics.iter().find(|topic| topic.name == "t").unwrap();
+    assert_eq!(topic.partitions[0].replicas.len(), 3);
     assert_eq!(first.admin.list_acls().await.unwrap(), [acl("new")]);
 }
 
 #[apply(scenario!)]
 async fn a_switchover_to_a_standby_that_is_behind_leaves_the_primary_writable() {
-    let [primary, standby] = Region::pair(1, |_| {}).await;
+    let [primary, standby] = Region::pair([1, 1]).await;
     primary
         .admin
         .create_topic(NewTopic::new("t", 1))
@@ -176,7 +206,7 @@ async fn a_switchover_to_a_standby_that_is_behind_leaves_the_primary_writable() 
 
 #[apply(scenario!)]
 async fn an_isolated_primary_has_its_producers_fenced_and_keeps_its_last_records() {
-    let [mut old, new] = Region::pair(1, |_| {}).await;
+    let [mut old, new] = Region::pair([1, 1]).await;
     old.admin.create_topic(NewTopic::new("t", 1)).await.unwrap();
     write(&old, "copied").await;
     catch_up(&old, &new).await;
@@ -222,4 +252,48 @@ async fn an_isolated_primary_has_its_producers_fenced_and_keeps_its_last_records
     (restore.url, restore.number) = (Some(stopped.url), Some(saved));
     new.admin.restore_topic(restore).await.unwrap();
     assert_eq!(new.read("lost", 0).await, ["copied", "before", "after"]);
+}
+
+#[apply(scenario!)]
+async fn a_consumer_that_outlives_a_failover_skips_no_record() {
+    let [mut old, new] = Region::pair([1, 1]).await;
+    old.admin.create_topic(NewTopic::new("t", 1)).await.unwrap();
+    write(&old, "copied").await;
+    catch_up(&old, &new).await;
+    old.lag_ms.set(None);
+    write(&old, "lost").await;
+    let addresses = [&old, &new].map(|region| region.cluster.at(1).address());
+    let client = Client::connect(ClientOptions::default().bootstrap(addresses));
+    let client = client.await.unwrap();
+    let mut consumer = client.consumer(ConsumerOptions::default()).await.unwrap();
+    consumer.assign("t", 0, Position::Earliest).await.unwrap();
+    for expected in ["copied", "lost"] {
+        assert_eq!(consumer.recv().await.unwrap().value.unwrap(), expected);
+    }
+    old.crash().await;
+    new.admin.fail_over(Failover::default()).await.unwrap();
+    for value in ["at the offset of the lost one", "next"] {
+        write(&new, value).await;
+    }
+    assert_eq!(reason(consumer.recv().await), Some(Reason::UnknownTopic));
+}
+
+#[apply(scenario!)]
+async fn a_failover_reads_compacted_topics_from_the_cache() {
+    let [old, new] = Region::pair([1, 3]).await;
+    let topic = NewTopic::new("t", 1).config("cleanup.policy", "compact");
+    old.admin.create_topic(topic).await.unwrap();
+    let values = ["a", "b", "c"].map(|key| key.repeat(500_000));
+    for value in &values {
+        let record = ProducerRecord::keyed("t", value[..1].to_owned(), value.clone());
+        old.write(record).await.unwrap();
+    }
+    catch_up(&old, &new).await;
+    sleep(Duration::from_secs(15)).await;
+    old.lag_ms.set(None);
+    // The cache is cleaned up meanwhile.
+    sleep(Duration::from_secs(20)).await;
+    assert!(old.corrupt_segments() > 0);
+    new.admin.fail_over(Failover::default()).await.unwrap();
+    assert!(new.read("t", 0).await == values);
 }

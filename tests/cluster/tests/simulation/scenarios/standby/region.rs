@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tempfile::TempDir;
-use timberline_broker::config::{BrokerConfig, Span};
+use timberline_broker::config::Span;
 use timberline_client::{
     Admin, Client, ClientOptions, ConsumerOptions, Isolation, Position, ProducerOptions,
     ProducerRecord, RoleState, RoleStatus,
@@ -83,7 +83,7 @@ async fn replicate(from: PathBuf, to: PathBuf, lag_ms: Rc<Cell<Option<u64>>>) {
 
 impl Region {
     /// Points are taken every two seconds.
-    pub(super) async fn start(brokers: i32, tweak: fn(&mut BrokerConfig)) -> Region {
+    async fn start(brokers: i32) -> Region {
         let (mut cluster, dir) = (Cluster::of(brokers), crate::run::directory());
         let [store, replica] = ["store", "replica"].map(|name| dir.path().join(name));
         std::fs::create_dir(&store).unwrap();
@@ -97,7 +97,6 @@ impl Region {
             config.tier.delete_delay = Span(8_000);
             config.backup.interval = Span(2_000);
             config.backup.retention = Span(10_000);
-            tweak(config);
         }
         cluster.start_all().await;
         let lag_ms = Rc::new(Cell::new(Some(0)));
@@ -116,9 +115,8 @@ impl Region {
     }
 
     /// A primary and its standby. Each reads the replica of the other's store.
-    pub(super) async fn pair(brokers: i32, tweak: fn(&mut BrokerConfig)) -> [Region; 2] {
-        let (primary, standby) =
-            tokio::join!(Region::start(brokers, tweak), Region::start(brokers, tweak));
+    pub(super) async fn pair(sizes: [i32; 2]) -> [Region; 2] {
+        let (primary, standby) = tokio::join!(Region::start(sizes[0]), Region::start(sizes[1]));
         let (primary_url, standby_url) = (primary.replica_url(), standby.replica_url());
         let follow = async || standby.admin.follow_primary(&primary_url).await.ok();
         until("the standby follows", follow).await;
@@ -132,6 +130,19 @@ impl Region {
     pub(super) fn replica_url(&self) -> String {
         let id = self.cluster.up().next().unwrap().cluster_id();
         format!("{}/{id}", self.dir.path().join("replica").display())
+    }
+
+    /// Makes the first block of each segment object in the replica unreadable, and counts them.
+    pub(super) fn corrupt_segments(&self) -> usize {
+        let replica = self.dir.path().join("replica");
+        let mut names = Vec::from_iter(objects(&replica).into_keys());
+        names.retain(|name| name.extension().is_some_and(|extension| extension == "seg"));
+        for name in &names {
+            let mut content = std::fs::read(replica.join(name)).unwrap();
+            content[100] ^= 1;
+            std::fs::write(replica.join(name), content).unwrap();
+        }
+        names.len()
     }
 
     pub(super) async fn until_state(&self, state: RoleState) -> RoleStatus {
@@ -168,7 +179,7 @@ impl Region {
     /// The committed values of a partition, up to one that this function appends.
     pub(super) async fn read(&self, topic: &str, partition: i32) -> Vec<String> {
         let end = format!("end {}", uuid::Uuid::new_v4());
-        let record = ProducerRecord::value(topic, end.clone()).with_partition(partition);
+        let record = ProducerRecord::keyed(topic, "end", end.clone()).with_partition(partition);
         until("the end is written", async || {
             self.write(record.clone()).await.ok()
         })
