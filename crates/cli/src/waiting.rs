@@ -5,10 +5,11 @@
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-use timberline_client::{Admin, Client, Error, Isolation, Position, TopicInfo};
+use timberline_client::{Admin, Client, Error, Isolation, Position, Reason, RoleState, TopicInfo};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use crate::failure::Failure;
 use crate::output::Format;
 
 /// Delay before a wait is reported; longer than a leader election takes.
@@ -192,6 +193,27 @@ pub(crate) fn watch_transactions(client: &Client, topic: &str, partitions: &[i32
         }
     });
     Watch { task }
+}
+
+/// Refuses to wait for a transaction on a former primary, where it never ends.
+pub(crate) async fn check_transactions_can_end(
+    client: &Client,
+    topic: &str,
+    partitions: &[i32],
+) -> Result<(), Failure> {
+    let Some((number, offset)) = first_unstable(client, topic, partitions).await else {
+        return Ok(());
+    };
+    let role = client.admin().describe_role().await;
+    if !role.is_ok_and(|role| matches!(role.state, RoleState::Standby | RoleState::Fenced)) {
+        return Ok(());
+    }
+    let cause = format!(
+        "the transaction at offset {offset} of {topic}/{number} never ends, because this cluster is no longer the primary"
+    );
+    Err(Failure::failed(cause)
+        .reason(Reason::WrongRole.as_str())
+        .next("Read from the new primary. After a failover, `timberline standby status` shows how to read the records that it lacks."))
 }
 
 /// The first partition with an open transaction, and its last stable offset.

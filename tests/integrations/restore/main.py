@@ -123,10 +123,13 @@ class Scenario(contextlib.ExitStack):
         first.start()
         wait_for("the standby", lambda: is_ready(first) and is_ready(second))
         application.check_running()
+        sums = read_output(second)
         second.command("standby", "switchover", "--yes")
         application.close()
-        # The former primary still serves everything that it has committed.
-        loss = Loss("", read_input(second), read_output(second))
+        loss = Loss("", read_input(second), sums)
+        # A transaction that was open never ends there.
+        stuck = second.run("consume", OUTPUT, "--until-end", "--committed")
+        check(stuck.returncode == 0 or "no longer the primary" in stuck.stderr, stuck.stderr)
         for name in ("state", "produce", "sums.log"):
             (first.directory / name).rename(first.directory / f"first-{name}")
         self.finish(*self.resume(first, loss))

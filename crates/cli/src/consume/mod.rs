@@ -31,7 +31,9 @@ use crate::schema::RegistryUrl;
 use crate::selection::Topics;
 use crate::signals::{Signals, listen_while_writing};
 use crate::values::{From, Separator, parse_duration, parse_from, parse_separator};
-use crate::waiting::{WARN_AFTER, Watch, leaderless, watch_transactions};
+use crate::waiting::{
+    WARN_AFTER, Watch, check_transactions_can_end, leaderless, watch_transactions,
+};
 use format::Template;
 use outages::{Outages, outage_deadline, sleep_until};
 use plan::{LeaderlessPartitions, Planner, Ranges};
@@ -307,6 +309,11 @@ pub(crate) async fn run(mut args: ConsumeArgs) -> Result<(), Failure> {
     }
     let client = args.client.connect_in(&args.rack).await?;
     let topics = args.topics.resolve_for_reading(&client.admin()).await?;
+    if args.committed && args.until_end && args.until.is_none() && args.count.is_none() {
+        for topic in &topics {
+            check_transactions_can_end(&client, topic, &args.partitions).await?;
+        }
+    }
     let _transactions = Vec::from_iter(
         topics
             .iter()
