@@ -7,8 +7,9 @@ use timberline_proto::internal as pb;
 use timberline_proto::v1::{self, RoleState};
 use timberline_state::metadata::role::{self, wrong_role};
 use timberline_tier::backup::Archive;
+use tokio::time::Instant;
 
-use super::{cluster_id, commit, exchange, points, prepare_promotion, role_of, status};
+use super::{INTERVAL, cluster_id, commit, exchange, points, prepare_promotion, role_of, status};
 use crate::backup::{Backup, describe_point, why_disabled};
 use crate::base::api_errors::from_tier;
 
@@ -16,6 +17,8 @@ const SWITCHOVER_TIMEOUT_MS: i64 = 60_000;
 const SWITCHOVER_TIMEOUT_MS_MAX: i64 = 3_600_000;
 /// How long a failover looks for a point after the verified one.
 const LAST_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a registration waits for the role of a standby that has just begun to follow.
+const PUBLICATION_WAIT: Duration = Duration::from_secs(5);
 
 pub(crate) fn describe(backup: &Backup) -> v1::RoleStatus {
     status::describe(backup)
@@ -79,15 +82,22 @@ pub(crate) async fn register(backup: &Backup, url: &str) -> Result<v1::RoleStatu
             invalid("the URL must end with the cluster ID, as `timberline standby status` shows it on the standby")
         })?;
     let store = backup.replicas.tier.configured()?;
-    // A wrong URL must not become a source of this broker's store.
-    let standby = Archive::at(&store.location.at(url), cluster).await;
-    let published = async { standby?.role::<pb::PublishedRole>().await }.await;
-    let published = published.map_err(|error| invalid(&from_tier(&error).message))?;
     let follows = |standby: pb::ClusterRole| role::is_paired_with(&standby, cluster_id(backup));
-    if !published.and_then(|at| at.role).is_some_and(follows) {
-        return Err(invalid(
-            "no standby of this cluster is at the URL; run `timberline standby follow` there first",
-        ));
+    let deadline = Instant::now() + PUBLICATION_WAIT;
+    loop {
+        // A wrong URL must not become a source of this broker's store.
+        let standby = Archive::at(&store.location.at(url), cluster).await;
+        let published = async { standby?.role::<pb::PublishedRole>().await }.await;
+        let published = published.map_err(|error| invalid(&from_tier(&error).message))?;
+        if published.and_then(|at| at.role).is_some_and(follows) {
+            break;
+        }
+        if Instant::now() >= deadline {
+            return Err(invalid(
+                "no standby of this cluster has published its role at the URL; run `timberline standby follow` there, and check `timberline standby status`",
+            ));
+        }
+        tokio::time::sleep(INTERVAL).await;
     }
     let peer = pb::RolePeer {
         url: url.to_owned(),

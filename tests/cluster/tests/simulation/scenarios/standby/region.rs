@@ -120,8 +120,7 @@ impl Region {
         let (primary_url, standby_url) = (primary.replica_url(), standby.replica_url());
         let follow = async || standby.admin.follow_primary(&primary_url).await.ok();
         until("the standby follows", follow).await;
-        let register = async || primary.admin.register_standby(&standby_url).await.ok();
-        until("the standby is registered", register).await;
+        primary.admin.register_standby(&standby_url).await.unwrap();
         primary.until_ready(RoleState::Primary).await;
         standby.until_ready(RoleState::Standby).await;
         [primary, standby]
