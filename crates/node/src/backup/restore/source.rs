@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::internal as pb;
 use timberline_record::Limits;
 use timberline_state::metadata::plan::BACKUP_LEVEL;
 use timberline_state::topic::name::is_internal;
@@ -70,6 +71,8 @@ pub(super) struct Source {
     pub(super) archive: Archive,
     pub(super) is_own: bool,
     list: PointList,
+    /// Earlier points are from before the cluster last became the primary.
+    first_point: u64,
     now_ms: i64,
 }
 
@@ -86,12 +89,18 @@ impl Source {
     pub(super) async fn find(replicas: &LocalReplicas, url: &str) -> Result<Source, ApiError> {
         let (store, now_ms) = (store(replicas)?, replicas.clock.now_ms());
         let (mut archive, mut list) = (Archive::own(&store.bucket), None);
+        let mut first_point = replicas.metadata.table().role().first_point;
         if !url.is_empty() {
             let location = store.location.at(url);
             let found = Archive::find(&location, archive.cluster()).await;
             let found = found.map_err(unreadable)?;
             if found.cluster() != archive.cluster() {
                 list = Some(found.list(now_ms).await.map_err(unreadable)?);
+                let published: Option<pb::PublishedRole> =
+                    found.role().await.map_err(unreadable)?;
+                first_point = published
+                    .and_then(|at| at.role)
+                    .map_or(0, |role| role.first_point);
                 archive = found;
             }
         }
@@ -99,6 +108,7 @@ impl Source {
             archive,
             is_own: list.is_none(),
             list: list.unwrap_or_else(|| history::list(replicas.metadata.table().backup())),
+            first_point,
             now_ms,
         })
     }
@@ -109,6 +119,7 @@ impl Source {
             archive: archive.clone(),
             is_own: false,
             list: PointList::default(),
+            first_point: 0,
             now_ms: replicas.clock.now_ms(),
         }
     }
@@ -151,6 +162,14 @@ impl Source {
                 needs,
             };
             chosen = search.run(chosen, &selected[1..], notes).await?;
+        }
+        if chosen.id.number < self.first_point && !choice.names(chosen.id) {
+            let message = format!(
+                "restore {} is from before the cluster last became the primary, and lacks what the other cluster has accepted since. Restore from that cluster's URL, or name this point with --at {}",
+                chosen.id.describe(),
+                chosen.id.number
+            );
+            return Err(ApiError::new(Reason::NoRestorePoint, message));
         }
         let is_skipped = |point: &&PointStatus| {
             point.id.time_ms > selected[0].id.time_ms

@@ -23,6 +23,11 @@ fn reason<T: std::fmt::Debug>(result: timberline_client::Result<T>) -> Option<Re
     result.unwrap_err().reason()
 }
 
+fn now_ms() -> i64 {
+    let now = timberline_runtime::wall_time().duration_since(UNIX_EPOCH);
+    now.unwrap().as_millis() as i64
+}
+
 async fn write(region: &Region, value: &'static str) {
     let record = ProducerRecord::value("t", value);
     region.write(record).await.unwrap();
@@ -112,11 +117,7 @@ async fn a_switchover_and_its_return_carry_records_offsets_and_acls() {
     for topic in [NewTopic::new("due", 1), delays] {
         first.admin.create_topic(topic).await.unwrap();
     }
-    let due_ms = (timberline_runtime::wall_time()
-        .duration_since(UNIX_EPOCH)
-        .unwrap())
-    .as_millis()
-        + 10_000;
+    let due_ms = now_ms() + 10_000;
     let delayed = ProducerRecord::value("later", "x")
         .with_header_value(DELIVER_AT_HEADER, due_ms.to_string());
     first.write(delayed).await.unwrap();
@@ -153,8 +154,14 @@ async fn a_switchover_and_its_return_carry_records_offsets_and_acls() {
     let listed = first.admin.list_transactions("", None).await.unwrap();
     assert_eq!((listed.transactions.len(), listed.errors.len()), (1, 0));
     assert_eq!(second.read("due", 0).await, ["x"]);
+    let mut restore = TopicRestore::new("t", "earlier");
+    restore.at_ms = Some(now_ms());
     second.admin.switch_over(MINUTE).await.unwrap();
     second.until_state(RoleState::Standby).await;
+    first.until_ready(RoleState::Primary).await;
+    // Only the other cluster has points of that time.
+    let outdated = first.admin.restore_topic(restore).await.unwrap_err();
+    assert!(outdated.to_string().contains("before the cluster last"));
     assert_eq!(first.read("t", 0).await, ["a", "b"]);
     assert!(open.commit().await.is_err());
     let offsets = until("the group is loaded", async || {
