@@ -35,7 +35,7 @@ pub(super) fn describe(backup: &Backup) -> v1::RoleStatus {
     let mut problems = Vec::from_iter(known.errors.values().cloned());
     match state {
         RoleState::Standby => problems.extend(problems_of_standby(backup, &known)),
-        RoleState::Fenced => {}
+        RoleState::Fenced => problems.push("the cluster is still saving its last state".to_owned()),
         _ if role.peer.is_some() => problems.extend(why_standby_is_unready(backup, &known)),
         _ => {}
     }
