@@ -247,6 +247,7 @@ pub(crate) fn start(
     config: &BrokerConfig,
 ) -> Vec<JoinHandle<()>> {
     if backup.replicas.tier.store.is_none() {
+        standby::confirm_role(backup);
         return Vec::new();
     }
     let (lifecycle, delay) = (

@@ -13,6 +13,7 @@ mod status;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use timberline_proto::error::ApiError;
@@ -133,7 +134,13 @@ pub(super) async fn run(controller: &Controller, backup: &Backup, task: &Task) {
             task.report(warning.or_else(|| prefetch_problem.lock().clone()));
         }
     };
-    tokio::join!(exchange, points, prefetch, reports);
+    tokio::join!(
+        exchange::check_after_start(backup),
+        exchange,
+        points,
+        prefetch,
+        reports
+    );
 }
 
 /// Waits for the next round. Returns the role if this is the controller of a cluster that has one.
@@ -149,6 +156,11 @@ async fn next_round(backup: &Backup) -> Option<Arc<pb::ClusterRole>> {
         return None;
     }
     Some(role_of(backup)).filter(|role| role.revision > 0)
+}
+
+/// Lets this broker accept writes whenever the metadata says that its cluster is the primary.
+pub(super) fn confirm_role(backup: &Backup) {
+    (backup.replicas.topology.is_role_confirmed).store(true, Ordering::Relaxed);
 }
 
 fn role_of(backup: &Backup) -> Arc<pb::ClusterRole> {

@@ -53,7 +53,8 @@ pub fn why_read_only(role: &ClusterRole) -> Option<String> {
 
 /// `CLUSTER_READ_ONLY`.
 pub fn read_only(role: &ClusterRole) -> ApiError {
-    let why = why_read_only(role).unwrap_or_else(|| "this cluster was read-only".to_owned());
+    let unconfirmed = || "the broker has yet to confirm that its cluster is the primary".to_owned();
+    let why = why_read_only(role).unwrap_or_else(unconfirmed);
     ApiError::new(Reason::ClusterReadOnly, why)
 }
 

@@ -1,18 +1,57 @@
 //! Reads the peer's role from its store, acts on it, and publishes this cluster's role.
 
+use std::time::Duration;
+
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_proto::v1::RoleState;
 use timberline_state::metadata::role::{self, Step};
 use timberline_tier::backup::Archive;
+use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Work, archive_of, cluster_id, commit, is_switching, prepare_promotion, role_of};
+use super::{
+    SWITCHOVER_INTERVAL, Work, archive_of, cluster_id, commit, confirm_role, is_switching,
+    prepare_promotion, role_of,
+};
 use crate::backup::{Backup, point_ref};
 use crate::base::api_errors::from_tier;
 
 /// An unchanged role is written again after this time. That shows that the cluster is alive, and
 /// undoes a late write of a former controller.
 pub(super) const REPUBLISH_MS: i64 = 5_000;
+/// How long a broker that has started refuses writes if the standby's store does not respond.
+const START_WAIT: Duration = Duration::from_secs(3);
+
+/// Keeps a broker of a replaced primary from acknowledging the backlog of its old clients.
+pub(super) async fn check_after_start(backup: &Backup) {
+    let mut deadline = None;
+    loop {
+        let role = role_of(backup);
+        let is_confirmed = match role
+            .peer
+            .as_ref()
+            .filter(|_| role::state(&role) == RoleState::Primary)
+        {
+            None => backup.replicas.metadata.is_admitted(),
+            Some(peer) => {
+                let end = *deadline.get_or_insert_with(|| Instant::now() + START_WAIT);
+                match timeout_at(end, read_role(backup, peer)).await {
+                    Ok(Ok(published)) => {
+                        deadline = None;
+                        let now_ms = backup.replicas.clock.now_ms();
+                        role::step(&role, cluster_id(backup), published.as_ref(), now_ms)
+                            == Step::Wait
+                    }
+                    _ => Instant::now() >= end,
+                }
+            }
+        };
+        if is_confirmed {
+            return confirm_role(backup);
+        }
+        sleep(SWITCHOVER_INTERVAL).await;
+    }
+}
 
 pub(super) async fn round(backup: &Backup, role: &pb::ClusterRole) {
     let record = |work, what: &str, result: Result<(), ApiError>| {

@@ -66,6 +66,8 @@ pub(crate) struct Topology {
     brokers: ArcSwap<BTreeMap<i32, Broker>>,
     /// The cluster's role, as the shards see it.
     pub(crate) role: ArcSwap<pb::ClusterRole>,
+    /// Whether this broker has looked for a failover that happened while it was down.
+    pub(crate) is_role_confirmed: AtomicBool,
     /// Broker starts recorded in metadata entries that were not known to be committed at startup.
     uncommitted_boots: OnceLock<BTreeMap<i32, (Uuid, Boot)>>,
     claims: RwLock<HashMap<(Uuid, i32), Claim>>,
@@ -98,6 +100,7 @@ impl Topology {
             brokers: ArcSwap::default(),
             uncommitted_boots: OnceLock::new(),
             role: ArcSwap::default(),
+            is_role_confirmed: AtomicBool::new(false),
             claims: RwLock::default(),
             changes: watch::Sender::new(0),
             connections: RwLock::new(Connections::new(me)),
@@ -157,7 +160,10 @@ impl Topology {
 
     /// Whether the cluster's role forbids new records in a topic.
     pub(crate) fn is_read_only(&self, topic: Uuid) -> bool {
-        !self.is_primary() && is_backed_up(&self.topic_name(topic))
+        let role = self.role.load();
+        let is_certain = role.peer.is_none() || self.is_role_confirmed.load(Ordering::Relaxed);
+        !(role::state(&role) == RoleState::Primary && is_certain)
+            && is_backed_up(&self.topic_name(topic))
     }
 
     /// Whether the cluster accepts writes.

@@ -123,7 +123,8 @@ impl Shard {
                 term: replica.group().term(),
                 commit_index: partition.log.commit_index(),
                 bounds,
-                is_settled: self.context.topology.is_read_only(partition.topic)
+                is_settled: !self.context.topology.is_primary()
+                    && self.context.topology.is_read_only(partition.topic)
                     && partition.log.segments().end_offset() == bounds.high_watermark,
                 partition,
             }

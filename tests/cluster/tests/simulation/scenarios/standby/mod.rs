@@ -304,3 +304,20 @@ async fn a_failover_reads_compacted_topics_from_the_cache() {
     new.admin.fail_over(Failover::default()).await.unwrap();
     assert!(new.read("t", 0).await == values);
 }
+
+#[apply(scenario!)]
+async fn a_replaced_primary_acknowledges_nothing_when_it_starts() {
+    let [mut old, new] = Region::pair([1, 1]).await;
+    old.admin.create_topic(NewTopic::new("t", 1)).await.unwrap();
+    catch_up(&old, &new).await;
+    old.crash().await;
+    new.admin.fail_over(Failover::default()).await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+    old.cluster.start_all().await;
+    for _ in 0..100 {
+        let written = put(old.cluster.at(1).channel(), once("t", 0, "late", None)).await;
+        assert!(written.is_err());
+        sleep(Duration::from_millis(10)).await;
+    }
+    old.until_state(RoleState::Standby).await;
+}
