@@ -20,6 +20,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "broker",
             "partition",
             "backup",
+            "standby",
             "branch",
             "mirror",
         ],
