@@ -237,11 +237,12 @@ pub(super) async fn end_in_partitions(
     let mut outcomes = Vec::with_capacity(partitions.len());
     for &(topic, number) in partitions {
         outcomes.push(match topology.hosted(topic, number) {
-            Some(partition) => {
+            // A marker would take the offset of a record that has yet to be restored.
+            Some(partition) => partition.check_loaded().map(|()| {
                 let (reply, outcome) = oneshot::channel();
                 ends.push((partition.replica, reply));
-                Ok(outcome)
-            }
+                outcome
+            }),
             None => Err(topology.not_leader(topic, number, None)),
         });
     }

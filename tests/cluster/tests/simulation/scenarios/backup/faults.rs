@@ -142,6 +142,47 @@ async fn a_restore_reports_damage_and_resumes_after_all_brokers_crash() {
 }
 
 #[apply(scenario!)]
+async fn a_transaction_that_ends_during_a_restore_displaces_no_record() {
+    let (source, target) = (lost_source().await, Site::start(1, |_| {}).await);
+    let pack = source.pack_with_records();
+    let intact = std::fs::read(&pack).unwrap();
+    let mut flipped = intact.clone();
+    flipped[1_000] ^= 1;
+    std::fs::write(&pack, flipped).unwrap();
+    target
+        .admin
+        .restore_cluster(source.request())
+        .await
+        .unwrap();
+    let timeout = Duration::from_secs(2);
+    let options = TransactionOptions::default().timeout(timeout);
+    let mut producer = target
+        .client
+        .transactional_producer("p", options)
+        .await
+        .unwrap();
+    let transaction = producer.transaction().await.unwrap();
+    transaction
+        .send(ProducerRecord::value("t", "refused"))
+        .await
+        .unwrap();
+    // The coordinator aborts the transaction meanwhile.
+    tokio::time::sleep(5 * timeout).await;
+    std::fs::write(&pack, intact).unwrap();
+    target.until_copied().await;
+    target.check("t", 0..12).await;
+    until("the transaction has ended", async || {
+        let open = target
+            .admin
+            .list_transactions("", Some(timeout))
+            .await
+            .ok()?;
+        open.transactions.is_empty().then_some(())
+    })
+    .await;
+}
+
+#[apply(scenario!)]
 async fn points_continue_without_the_controller() {
     let mut site = Site::start(3, |_| {}).await;
     site.create("t", &[]).await;
