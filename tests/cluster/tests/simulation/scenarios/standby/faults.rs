@@ -118,7 +118,12 @@ async fn fail_over(standby: &Admin) -> Duration {
         Some(asked_at.saturating_sub(standby.describe_role().await.ok()?.loss?))
     })
     .await;
-    let promote = async || standby.fail_over(Failover::default()).await.ok();
+    // A switchover may have come first.
+    let promote = async || {
+        let _ = standby.fail_over(Failover::default()).await;
+        let role = standby.describe_role().await.ok()?;
+        (role.state == RoleState::Primary).then_some(())
+    };
     until("the standby is promoted", promote).await;
     lost_from
 }
