@@ -11,6 +11,8 @@ import urllib.parse
 import urllib.request
 
 PATIENCE_S = 60
+# Only a primary with a standby, and that standby, have these.
+OF_PAIRS = {"timberline_cluster_read_only", "timberline_standby_loss_seconds"}
 
 
 class Prometheus:
@@ -86,7 +88,7 @@ def rows(path):
 
 
 def catalogue(prometheus, path):
-    wanted = list(rows(path))
+    wanted = [row for row in rows(path) if row[0] not in OF_PAIRS]
     if len(wanted) < 60:
         sys.exit(f"FAILED: {path} has {len(wanted)} metrics")
 

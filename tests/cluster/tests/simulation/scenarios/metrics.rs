@@ -188,6 +188,12 @@ async fn exactly_the_documented_metrics_are_served() {
     let _consumer = generate_activity(&cluster).await;
     let documented = documented();
     let mut missing: BTreeSet<&String> = documented.keys().collect();
+    // Only a cluster of a pair has these. See the scenarios of `standby`.
+    let of_pairs = [
+        "timberline_cluster_read_only",
+        "timberline_standby_loss_seconds",
+    ];
+    missing.retain(|name| !of_pairs.contains(&name.as_str()));
     until("every metric of the page", async || {
         for member in cluster.up() {
             for page in PAGES {

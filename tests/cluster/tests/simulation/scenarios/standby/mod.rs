@@ -69,6 +69,8 @@ async fn a_standby_refuses_writes_and_mistaken_requests() {
     }
     let loss = metric(standby.cluster.at(1), "timberline_standby_loss_seconds").await;
     assert!(loss > 0.0 && loss < 4.0, "{loss}");
+    let read_only = metric(standby.cluster.at(1), "timberline_cluster_read_only");
+    assert_eq!(read_only.await, 1.0);
 
     standby.admin.detach_cluster(false).await.unwrap();
     standby
