@@ -111,14 +111,16 @@ async fn switch_over(primary: &Admin) {
     }
 }
 
-/// Returns the time from which the standby has said that writes may be lost.
+/// Returns the time from which the standby has said that writes may be lost. A switchover may come first.
 async fn fail_over(standby: &Admin) -> Duration {
     let lost_from = until("the standby reports its loss", async || {
-        let asked_at = elapsed();
-        Some(asked_at.saturating_sub(standby.describe_role().await.ok()?.loss?))
+        let (asked_at, role) = (elapsed(), standby.describe_role().await.ok()?);
+        match role.state {
+            RoleState::Primary => Some(Duration::MAX),
+            _ => Some(asked_at.saturating_sub(role.loss?)),
+        }
     })
     .await;
-    // A switchover may have come first.
     let promote = async || {
         let _ = standby.fail_over(Failover::default()).await;
         let role = standby.describe_role().await.ok()?;
