@@ -69,7 +69,10 @@ def test_ids_survive_failover_import_mirror_and_restore(start, tmp_path_factory)
 
     for cluster in (source, imported, mirrored, restored):
         assert content(cluster) == expected
+    for cluster in (source, imported, mirrored):
         assert cluster.register("new", "float") == highest + 1
+    # The source has just assigned an ID that the restore point lacks.
+    assert restored.register("new", "double") == highest + 100_001
 
 
 def test_a_followed_topic_is_taken_over_only_when_that_is_safe(cluster):
