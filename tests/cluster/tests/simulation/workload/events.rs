@@ -5,7 +5,7 @@ use timberline_client::Position;
 use timberline_test_cluster::simulation::change;
 use timberline_test_cluster::{Cluster, rack};
 
-use super::context::{Context, Feature, connect, ensure, receive, retry};
+use super::context::{Context, Feature, PROGRESS_TIMEOUT, connect, ensure, receive, retry};
 use super::history::{History, consumer};
 
 pub(super) const TOPIC: &str = "events";
@@ -80,14 +80,30 @@ pub(super) async fn follow(context: &Context, history: &History) {
 }
 
 async fn check_tier(context: &Context) {
-    retry("records are evicted", async || {
+    let evicted = retry("records are evicted", async || {
         let tier = context.admin.describe_storage(TOPIC).await?.tier;
         let evicted = tier
             .iter()
             .filter(|status| status.local_start_offset > 0 && status.pending_bytes == 0);
         ensure(evicted.count() == 2, &tier)
-    })
-    .await;
+    });
+    // A replica keeps the segment of its last committed entry. That can be the only segment of a
+    // new leader, whose predecessor has uploaded everything.
+    let late_writes = async {
+        tokio::time::sleep(PROGRESS_TIMEOUT / 2).await;
+        let producer = context.producer().await;
+        for history in histories(context) {
+            history
+                .complete(async || history.write(&producer, 8).await)
+                .await;
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        () = evicted => {}
+        () = late_writes => {}
+    }
     let report = retry("the objects are verified", async || {
         context.admin.verify_tier(TOPIC, 0, true).await
     })
