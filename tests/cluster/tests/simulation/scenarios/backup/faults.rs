@@ -113,12 +113,7 @@ async fn a_restore_adds_quotas_but_changes_none() {
 async fn a_restore_reports_damage_and_resumes_after_all_brokers_crash() {
     let (source, mut target) = (lost_source().await, Site::start(3, |_| {}).await);
     let paths = [source.pack_with_records(), source.objects(".seg").remove(0)];
-    let intact = paths.each_ref().map(|path| std::fs::read(path).unwrap());
-    for (path, bytes) in paths.iter().zip(&intact) {
-        let mut flipped = bytes.clone();
-        flipped[1_000] ^= 1;
-        std::fs::write(path, flipped).unwrap();
-    }
+    let intact = paths.each_ref().map(|path| flip_bit(path));
     target
         .admin
         .restore_cluster(source.request())
@@ -145,10 +140,7 @@ async fn a_restore_reports_damage_and_resumes_after_all_brokers_crash() {
 async fn a_transaction_that_ends_during_a_restore_displaces_no_record() {
     let (source, target) = (lost_source().await, Site::start(1, |_| {}).await);
     let pack = source.pack_with_records();
-    let intact = std::fs::read(&pack).unwrap();
-    let mut flipped = intact.clone();
-    flipped[1_000] ^= 1;
-    std::fs::write(&pack, flipped).unwrap();
+    let intact = flip_bit(&pack);
     target
         .admin
         .restore_cluster(source.request())

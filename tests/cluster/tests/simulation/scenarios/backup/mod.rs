@@ -206,6 +206,15 @@ impl Site {
     }
 }
 
+/// Damages the records of an object, and returns its intact content.
+fn flip_bit(path: &Path) -> Vec<u8> {
+    let intact = std::fs::read(path).unwrap();
+    let mut flipped = intact.clone();
+    flipped[1_000] ^= 1;
+    std::fs::write(path, flipped).unwrap();
+    intact
+}
+
 #[apply(scenario!)]
 async fn a_cluster_of_another_size_restores_the_chosen_point_and_then_needs_no_source() {
     let mut source = Site::start(3, |_| {}).await;

@@ -72,9 +72,7 @@ async fn corruption_that_a_deep_check_finds_stays_reported_until_the_object_is_p
     site.write("t", 0..10).await;
     let point = site.point(true).await;
     let path = site.objects(".seg").remove(0);
-    let (intact, mut flipped) = (std::fs::read(&path).unwrap(), std::fs::read(&path).unwrap());
-    flipped[1_000] ^= 1;
-    std::fs::write(&path, flipped).unwrap();
+    let intact = flip_bit(&path);
     let report = site.admin.verify_restore_point(point.number, true).await;
     assert_eq!(report.unwrap().damage.len(), 1);
 
