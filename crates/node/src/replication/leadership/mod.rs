@@ -597,8 +597,8 @@ impl Topology {
             .map_or_else(Vec::new, |claim| claim.in_sync.clone())
     }
 
-    /// Like [`Topology::in_sync`], limited to replicas in the metadata, because a leader learns of a
-    /// removal slightly later. Without a leader, dead brokers are also excluded.
+    /// Like [`Topology::in_sync`], limited to intact replicas in the metadata, because a leader learns
+    /// of a removal or a lost disk later. Without a leader, dead brokers are also excluded.
     pub(crate) fn in_sync_of(
         &self,
         topic: Uuid,
@@ -607,10 +607,14 @@ impl Topology {
     ) -> Vec<i32> {
         let mut brokers = self.in_sync(topic, number);
         brokers.retain(|broker| partition.all().any(|entry| entry.broker == *broker));
+        // The list names brokers, so it cannot distinguish a lost replica from its replacement.
+        let is_lost = |id: i32| partition.all().any(|one| one.broker == id && one.lost);
         match self.leader_of(topic, number) {
             // The leader of an idle partition does not notice that a follower's disk has failed.
-            Some((_, leader)) => brokers.retain(|id| *id == leader || !self.has_disk_failed(*id)),
-            None => brokers.retain(|broker| self.is_live(*broker)),
+            Some((_, leader)) => {
+                brokers.retain(|id| *id == leader || !is_lost(*id) && !self.has_disk_failed(*id));
+            }
+            None => brokers.retain(|id| !is_lost(*id) && self.is_live(*id)),
         }
         brokers
     }

@@ -2,7 +2,9 @@
 
 use std::io::ErrorKind;
 use std::sync::Arc;
+use std::time::Duration;
 
+use timberline_broker::config::ByteSize;
 use timberline_proto::error::Reason;
 use timberline_proto::v1::*;
 use timberline_storage::disk::fault::Fault;
@@ -53,6 +55,43 @@ async fn a_broker_that_lost_its_disk_gets_new_replicas() {
         cluster.at(lost).admin().create_topic(request).await.ok()
     })
     .await;
+}
+
+/// Replaces the disk of a follower, whose rebuild then takes half a minute. Returns its broker ID.
+/// The leader's list of in-sync replicas names it for a while, because it had every record.
+async fn rebuild_slowly() -> (Cluster, i32) {
+    const VALUE_BYTES: u64 = 128 << 10;
+    let mut cluster = Cluster::start_with(3, |config| {
+        config.cluster.transfer_rate = ByteSize(VALUE_BYTES);
+    })
+    .await;
+    cluster.topic("t", 1, 3).await;
+    let leader = cluster.preferred_leader("t", 0).await;
+    for _ in 0..32 {
+        let record = once("t", 0, &"x".repeat(VALUE_BYTES as usize), None);
+        put(cluster.at(leader).channel(), record).await.unwrap();
+    }
+    cluster.in_sync("t", 3).await;
+    let controller = cluster.controller().await;
+    let lost = (1..=3).find(|id| ![leader, controller].contains(id));
+    let member = cluster.at_mut(lost.unwrap());
+    member.crash(false).await;
+    member.lose_disk();
+    member.start().await.unwrap();
+    (cluster, lost.unwrap())
+}
+
+#[apply(scenario!)]
+async fn a_replica_on_a_lost_disk_is_not_reported_in_sync() {
+    let (cluster, lost) = rebuild_slowly().await;
+    for _ in 0..100 {
+        for member in cluster.up() {
+            let seen = member.partition_view("t", 0).await.unwrap();
+            assert!(!seen.in_sync.contains(&lost), "{}: {seen:?}", member.id);
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    cluster.in_sync("t", 3).await;
 }
 
 /// Kubernetes stops a broker as soon as all pass this probe.
