@@ -73,6 +73,7 @@ pub(crate) fn is_fully_replicated(topic: &TopicInfo, replicas: usize) -> bool {
         info.leader_id.is_some()
             && info.replicas.len() >= replicas
             && info.in_sync.len() == info.replicas.len()
+            && info.offline.is_empty()
     })
 }
 
@@ -137,6 +138,9 @@ mod tests {
     fn fully_replicated_requires_all_replicas_in_sync() {
         let mut single = topic(&[Some(1)]);
         assert!(is_fully_replicated(&single, 3));
+        single.partitions[0].offline.push(3);
+        assert!(!is_fully_replicated(&single, 3));
+        single.partitions[0].offline.clear();
         single.partitions[0].in_sync.pop();
         assert!(!is_fully_replicated(&single, 3));
         single.partitions[0].replicas.pop();
