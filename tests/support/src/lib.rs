@@ -16,7 +16,7 @@ use std::time::Duration;
 pub use addresses::{base_port, free_address};
 pub use embedded::{BrokerRuntime, EmbeddedBroker};
 pub use processes::{
-    SingleBroker, example, isolated_command, plan_cluster, start_broker, start_cluster,
+    PROFILE, SingleBroker, example, isolated_command, plan_cluster, start_broker, start_cluster,
 };
 pub use report::{failure_report, watch_process, watch_stopped_cluster};
 pub use wait::{TEST_TIMEOUT, until, until_true, wait_for};

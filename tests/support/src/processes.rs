@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 
 use timberline_workload::{BrokerAddresses, BrokerProcess, BrokerSpec, Cluster, ClusterOptions};
 
@@ -10,21 +11,33 @@ use crate::addresses::free_address;
 use crate::report::watch_process;
 use crate::wait::TEST_TIMEOUT;
 
-/// The build's binary directory. A test runs from its `deps` subdirectory.
-fn target() -> PathBuf {
-    std::env::current_exe()
-        .unwrap()
-        .ancestors()
-        .nth(2)
-        .unwrap()
-        .to_owned()
-}
+/// `release` if the profile of this build inherits from that one, and otherwise `debug`.
+pub const PROFILE: &str = env!("PROFILE");
+
+/// The directory in which Cargo puts the binaries of this build.
+static BINARIES: LazyLock<PathBuf> = LazyLock::new(|| {
+    let output = Command::new(env!("CARGO"))
+        .args(["metadata", "--no-deps", "--format-version=1"])
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "cargo metadata: {output:?}");
+    let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let directory = |name: &str| Path::new(metadata[name].as_str().unwrap()).join(PROFILE);
+    let build = directory("build_directory").canonicalize();
+    assert!(
+        build.is_ok_and(|build| std::env::current_exe().unwrap().starts_with(build)),
+        "this test was not built in Cargo's configured directory; set CARGO_TARGET_DIR instead of --target-dir"
+    );
+    directory("target_directory")
+});
 
 /// The binary in `TIMBERLINE`, or the workspace's, which is built if it is missing.
 fn timberline() -> PathBuf {
-    let binary = std::env::var_os("TIMBERLINE").map_or(target().join("timberline"), PathBuf::from);
+    let binary =
+        std::env::var_os("TIMBERLINE").map_or_else(|| BINARIES.join("timberline"), PathBuf::from);
     if !binary.exists() {
-        let profile = if target().ends_with("release") {
+        let profile = if PROFILE == "release" {
             "release"
         } else {
             "test"
@@ -46,7 +59,7 @@ fn timberline() -> PathBuf {
 
 /// The binary of an example.
 pub fn example(name: &str) -> PathBuf {
-    let binary = target().join("examples").join(name);
+    let binary = BINARIES.join("examples").join(name);
     assert!(
         binary.exists(),
         "run `cargo test --workspace --no-run` to build the example {name}"

@@ -151,8 +151,7 @@ impl Run {
                 .iter()
                 .map(|(name, value)| format!("{name}={value} ")),
         );
-        let program = std::env::current_exe().unwrap();
-        let build = match program.to_string_lossy().contains("/simulation/deps/") {
+        let build = match timberline_test_support::PROFILE == "release" {
             true => "--profile simulation -p timberline-test-cluster",
             false => "--workspace",
         };
