@@ -8,14 +8,15 @@ use syn::visit::{self, Visit};
 /// Each crate and its allowed dependencies, in dependency order.
 const CRATES: &[(&str, &[&str])] = &[
     ("runtime", &[]),
+    ("text", &[]),
     ("record", &[]),
     ("proto", &[]),
     ("storage", &["runtime", "record"]),
     ("consensus", &["record", "storage"]),
     ("replica", &["runtime", "record", "storage", "consensus"]),
-    ("tier", &["runtime", "record", "storage"]),
+    ("tier", &["runtime", "text", "record", "storage"]),
     ("state", &["record", "proto"]),
-    ("schema", &[]),
+    ("schema", &["text"]),
     ("registry", &["schema"]),
     ("tls", &["runtime"]),
     ("login", &[]),
@@ -23,6 +24,7 @@ const CRATES: &[(&str, &[&str])] = &[
         "node",
         &[
             "runtime",
+            "text",
             "record",
             "proto",
             "storage",
@@ -41,7 +43,8 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "broker",
         &[
-            "runtime", "record", "proto", "storage", "state", "node", "kafka", "tls", "login",
+            "runtime", "text", "record", "proto", "storage", "state", "node", "kafka", "tls",
+            "login",
         ],
     ),
     ("client", &["runtime", "record", "proto", "tls", "login"]),
@@ -49,13 +52,15 @@ const CRATES: &[(&str, &[&str])] = &[
     ("workload", &["client", "kafka", "record", "tls"]),
     (
         "mirror",
-        &["runtime", "client", "kafka", "record", "login", "tls"],
+        &[
+            "runtime", "text", "client", "kafka", "record", "login", "tls",
+        ],
     ),
     (
         "cli",
         &[
             "storage", "tier", "broker", "client", "workload", "mirror", "tls", "kafka", "schema",
-            "record",
+            "record", "text",
         ],
     ),
 ];

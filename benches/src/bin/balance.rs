@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 use timberline_state::metadata::balance::balance;
 use timberline_state::metadata::plan;

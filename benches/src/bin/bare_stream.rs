@@ -64,7 +64,8 @@ impl ProducerService for Server {
         tokio::spawn(async move {
             while let Some(Ok(message)) = incoming.next().await {
                 if let Some(produce_request::Kind::Batch(batch)) = message.kind {
-                    let crc = crc32c::crc32c(&batch.batch[timberline_record::UNCHECKED_LEN..]);
+                    let crc =
+                        timberline_record::crc32c(&batch.batch[timberline_record::UNCHECKED_LEN..]);
                     if batch.batch[17..21] != crc.to_be_bytes() {
                         return;
                     }
@@ -181,7 +182,7 @@ async fn main() -> anyhow::Result<()> {
             permit.forget();
             let batch = pool[n as usize % pool.len()].clone();
             // The client computes the checksum of every batch it builds.
-            std::hint::black_box(crc32c::crc32c(&batch));
+            std::hint::black_box(timberline_record::crc32c(&batch));
             let message = v1::ProduceRequest {
                 kind: Some(produce_request::Kind::Batch(v1::ProduceBatch {
                     correlation_id: n,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures::future::try_join_all;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use serde_json::json;
 use timberline_benches::{MB, bench_dir, compare, now_ms, print_line};
 use timberline_client::{Client, ClientOptions, NewTopic, ProducerOptions, ProducerRecord};

@@ -83,7 +83,7 @@ fn read(log: &Arc<RaftLog>) -> anyhow::Result<f64> {
         for batch in batches {
             let header = timberline_record::BatchHeader::decode(&batch)?;
             anyhow::ensure!(
-                crc32c::crc32c(&batch[timberline_record::UNCHECKED_LEN..]) == header.crc
+                timberline_record::crc32c(&batch[timberline_record::UNCHECKED_LEN..]) == header.crc
             );
             bytes += batch.len();
         }
@@ -112,7 +112,8 @@ fn mapped(maps: &[Bytes]) -> anyhow::Result<f64> {
             let from = at + FRAME_HEADER_LEN;
             let payload = &map[from..from + header.payload_len as usize];
             anyhow::ensure!(
-                crc32c::crc32c(&payload[timberline_record::UNCHECKED_LEN..]) == header.payload_crc
+                timberline_record::crc32c(&payload[timberline_record::UNCHECKED_LEN..])
+                    == header.payload_crc
             );
             bytes += payload.len();
             at += header.frame_len() as usize;

@@ -11,7 +11,6 @@ use rcgen::{
 };
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
-use yasna::models::ObjectIdentifier;
 
 use crate::failure::Failure;
 
@@ -26,11 +25,6 @@ const BROKER: &str = "broker";
 const HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// Default client name.
 const CLIENT: &str = "client";
-
-/// The object identifiers of key algorithms, and of the curves P-256 and P-384.
-const RSA_ENCRYPTION: &[u64] = &[1, 2, 840, 113_549, 1, 1, 1];
-const EC_PUBLIC_KEY: &[u64] = &[1, 2, 840, 10045, 2, 1];
-const CURVES: [&[u64]; 2] = [&[1, 2, 840, 10045, 3, 1, 7], &[1, 3, 132, 0, 34]];
 
 /// How to handle existing certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -222,44 +216,13 @@ fn read(file: &Path) -> Result<String, Failure> {
 
 /// Reads a key in PKCS #8, or in the PKCS #1 and SEC 1 formats that Helm and cert-manager write.
 fn read_key(file: &Path) -> Result<KeyPair, Failure> {
-    let key = match PrivateKeyDer::from_pem_slice(read(file)?.as_bytes()) {
-        Ok(PrivateKeyDer::Pkcs1(key)) => as_pkcs8(key.secret_pkcs1_der(), None),
-        Ok(PrivateKeyDer::Sec1(key)) => {
-            (CURVES.iter()).find_map(|curve| as_pkcs8(key.secret_sec1_der(), Some(curve)))
-        }
-        Ok(key) => KeyPair::try_from(&key).ok(),
-        Err(_) => None,
-    };
+    let key = PrivateKeyDer::from_pem_slice(read(file)?.as_bytes()).ok();
+    let key = key.and_then(|key| KeyPair::try_from(&key).ok());
     key.ok_or_else(|| {
         failed(format!("{} has no usable private key", file.display())).next(
             "Use an unencrypted key in PEM format: RSA with 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519.",
         )
     })
-}
-
-/// Wraps a key on this curve, or else an RSA key, in the `PrivateKeyInfo` of RFC 5208.
-fn as_pkcs8(key: &[u8], curve: Option<&[u64]>) -> Option<KeyPair> {
-    let info = yasna::construct_der(|info| {
-        info.write_sequence(|info| {
-            info.next().write_u8(0);
-            info.next().write_sequence(|algorithm| {
-                let mut write = |oid| {
-                    algorithm
-                        .next()
-                        .write_oid(&ObjectIdentifier::from_slice(oid))
-                };
-                if let Some(curve) = curve {
-                    write(EC_PUBLIC_KEY);
-                    write(curve);
-                } else {
-                    write(RSA_ENCRYPTION);
-                    algorithm.next().write_null();
-                }
-            });
-            info.next().write_bytes(key);
-        });
-    });
-    KeyPair::try_from(info).ok()
 }
 
 /// Generates all requested certificates or none, and returns the paths written.
@@ -350,6 +313,10 @@ pub(crate) fn settings(certificates: &Path) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use aws_lc_rs::encoding::AsDer;
+    use aws_lc_rs::signature::{
+        ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1_SIGNING, EcdsaKeyPair,
+    };
 
     fn made(dir: &Path) -> Vec<String> {
         let names = fs::read_dir(dir).unwrap();
@@ -374,16 +341,16 @@ mod tests {
             .unwrap();
             read_key(&file)
         };
-        for algorithm in [&PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P384_SHA384] {
+        for (algorithm, curve) in [
+            (&PKCS_ECDSA_P256_SHA256, &ECDSA_P256_SHA256_ASN1_SIGNING),
+            (
+                &rcgen::PKCS_ECDSA_P384_SHA384,
+                &ECDSA_P384_SHA384_ASN1_SIGNING,
+            ),
+        ] {
             let key = KeyPair::generate_for(algorithm).unwrap();
-            let sec1 = yasna::parse_der(key.serialized_der(), |info| {
-                info.read_sequence(|info| {
-                    info.next().read_u8()?;
-                    info.next().read_der()?;
-                    info.next().read_bytes()
-                })
-            });
-            let read = read(&sec1.unwrap()).unwrap();
+            let pair = EcdsaKeyPair::from_pkcs8(curve, key.serialized_der()).unwrap();
+            let read = read(pair.private_key().as_der().unwrap().as_ref()).unwrap();
             assert_eq!(read.public_key_raw(), key.public_key_raw());
         }
         let error = read(b"damaged").unwrap_err();

@@ -16,7 +16,7 @@ use crate::connect::{AdminArgs, ClientArgs};
 use crate::failure::Failure;
 use crate::output::{Format, columns, key_values, print};
 use crate::unclean_recovery;
-use crate::values::show_size;
+use crate::values::{show_duration, show_size};
 
 /// Inspect and manage the cluster.
 #[derive(Debug, Args)]
@@ -327,7 +327,7 @@ fn table(status: &ClusterStatus, kafka: &BTreeMap<i32, String>) -> String {
                 }),
                 cell(&|state| {
                     let seconds = std::time::Duration::from_secs(state.uptime.as_secs());
-                    humantime::format_duration(seconds).to_string()
+                    show_duration(seconds)
                 }),
                 broker.version.clone(),
                 kafka

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
-use humantime::format_duration;
 use serde_json::{Value, json};
 use timberline_client::{Admin, ConfigChange, DelayStatus, Reason};
 
@@ -12,7 +11,7 @@ use crate::complete::topics;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
-use crate::values::{parse_delay, show_time};
+use crate::values::{parse_duration, show_duration, show_time};
 
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,7 +36,7 @@ enum DelayCommand {
     /// Create the delay topic, TOPIC-delayed, or change its longest delay.
     Enable {
         /// The longest delay [default: 30d].
-        #[arg(long, value_name = "TIME", value_parser = parse_delay)]
+        #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         max_delay: Option<Duration>,
         #[command(flatten)]
         target: Target,
@@ -86,7 +85,7 @@ pub(crate) async fn run(DelayArgs { command }: DelayArgs) -> Result<(), Failure>
                 format!(
                     "{} accepts delays of up to {} through {}{state}\n",
                     found.target,
-                    format_duration(found.max_delay),
+                    show_duration(found.max_delay),
                     found.name
                 )
             })
@@ -194,7 +193,7 @@ fn text(topic: &str, status: &DelayStatus) -> String {
     let mut pairs = Vec::new();
     if !status.delay.is_zero() {
         pairs.extend([
-            ("delay", format_duration(status.delay).to_string()),
+            ("delay", show_duration(status.delay)),
             ("withheld offsets", known(status.withheld)),
         ]);
     }
@@ -214,10 +213,7 @@ fn text(topic: &str, status: &DelayStatus) -> String {
             source.name.clone() + if source.is_paused { " (paused)" } else { "" },
         ),
         ("target", source.target.clone()),
-        (
-            "longest delay",
-            format_duration(source.max_delay).to_string(),
-        ),
+        ("longest delay", show_duration(source.max_delay)),
         ("waiting", known(waiting(status))),
     ]);
     pairs.extend(status.partitions.iter().filter_map(|at| {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use timberline_client::{CopyEstimate, DiskEstimate};
 
 use crate::output::columns;
-use crate::values::show_size;
+use crate::values::{show_duration, show_size};
 
 pub(crate) fn value(estimate: &CopyEstimate) -> Value {
     let disks = estimate.disks.iter().map(|disk| {
@@ -58,7 +58,7 @@ pub(crate) fn text(estimate: Option<&CopyEstimate>) -> String {
         &headers[2..],
         estimate.disks.iter().map(row).collect(),
     );
-    let time = humantime::format_duration(Duration::from_secs(estimate.duration.as_secs()));
+    let time = show_duration(Duration::from_secs(estimate.duration.as_secs()));
     match estimate.bytes {
         0 => format!("\n{table}"),
         bytes => format!("\n{table}\n{} to copy, in about {time}\n", show_size(bytes)),

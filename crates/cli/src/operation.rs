@@ -12,7 +12,7 @@ use timberline_client::{Admin, Error, Operation, OperationState};
 
 use crate::failure::{Failure, cause_of};
 use crate::output::{Format, key_values, print, printable};
-use crate::values::parse_duration;
+use crate::values::{parse_duration, show_duration};
 
 /// A shorter wait reports nothing.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
@@ -55,7 +55,7 @@ impl Wait {
     pub(crate) async fn pause(&mut self, state: String) -> Result<(), Failure> {
         let waited = self.begun.elapsed();
         if waited > self.timeout {
-            let timeout = humantime::format_duration(self.timeout);
+            let timeout = show_duration(self.timeout);
             let cause = format!("the operation is still running after {timeout}: {state}");
             return Err(Failure::timed_out(cause)
                 .next("Check its progress with `timberline broker operations`."));

@@ -7,7 +7,9 @@ use std::io::{self, Write};
 
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, Table, presets};
+use serde::{Serialize, Serializer};
 use serde_json::Value;
+use serde_saphyr::DoubleQuoted;
 
 use crate::failure::Failure;
 use crate::terminal::is_unsafe;
@@ -57,7 +59,7 @@ pub(crate) fn print(
             }),
             single => format!("{single}\n"),
         },
-        Format::Yaml => yaml(value),
+        Format::Yaml => yaml(value)?,
     };
     print_text(&match format.is_table() {
         true => printable_lines(&text),
@@ -92,7 +94,7 @@ fn pretty(value: &Value) -> String {
 /// Formats a borderless table. The columns named in `right` are right-aligned.
 pub(crate) fn columns(headers: &[&str], right: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING);
+    table.load_style(presets::NOTHING);
     table.set_header(headers.iter().copied());
     for row in rows {
         table.add_row(row.iter().map(|cell| printable(cell)));
@@ -121,52 +123,23 @@ pub(crate) fn key_values(pairs: &[(&str, String)]) -> String {
     })
 }
 
-/// Formats block-style YAML. Strings use JSON quoting, which is valid YAML.
-fn yaml(value: &Value) -> String {
-    let mut text = String::new();
-    write_yaml(&mut text, value, 0);
-    text
+fn yaml(value: &Value) -> Result<String, Failure> {
+    serde_saphyr::to_string(&Quoted(value)).map_err(|error| Failure::failed(error.to_string()))
 }
 
-fn write_yaml(text: &mut String, value: &Value, depth: usize) {
-    let indent = "  ".repeat(depth);
-    match value {
-        Value::Array(items) if !items.is_empty() => {
-            for item in items {
-                let mut inner = String::new();
-                write_yaml(&mut inner, item, depth + 1);
-                // The first line follows the dash, which is one indentation level wide.
-                let _ = write!(text, "{indent}- {}", inner.trim_start());
-            }
-        }
-        Value::Object(fields) if !fields.is_empty() => {
-            for (key, field) in fields {
-                let _ = write!(text, "{indent}{}:", yaml_key(key));
-                let nested = matches!(field, Value::Array(items) if !items.is_empty())
-                    || matches!(field, Value::Object(fields) if !fields.is_empty());
-                if nested {
-                    text.push('\n');
-                    write_yaml(text, field, depth + 1);
-                } else {
-                    let _ = writeln!(text, " {field}");
-                }
-            }
-        }
-        scalar => {
-            let _ = writeln!(text, "{indent}{scalar}");
-        }
-    }
-}
+/// Puts strings in double quotes, the only style in which YAML interprets [`escaped`] characters.
+struct Quoted<'a>(&'a Value);
 
-fn yaml_key(key: &str) -> String {
-    let plain = key.starts_with(|c: char| c.is_ascii_alphabetic())
-        && key.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
-        && !["y", "n", "yes", "no", "on", "off", "true", "false", "null"]
-            .contains(&key.to_ascii_lowercase().as_str());
-    if plain {
-        key.to_owned()
-    } else {
-        Value::from(key).to_string()
+impl Serialize for Quoted<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Value::String(text) => DoubleQuoted(text).serialize(serializer),
+            Value::Array(items) => serializer.collect_seq(items.iter().map(Quoted)),
+            Value::Object(fields) => {
+                serializer.collect_map(fields.iter().map(|(key, field)| (key, Quoted(field))))
+            }
+            other => other.serialize(serializer),
+        }
     }
 }
 
@@ -187,25 +160,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn yaml_nests_and_quotes() {
+    fn yaml_nests_and_strings_keep_their_value() {
         let value = json!([
             {"name": "a: b", "parts": [{"m": 1, "list": []}, {"m": 2}], "none": null},
-            {"name": "c", "inner": {"x.y": true}},
+            {"name": "c\u{202e}\nd", "inner": {"x.y": true, "no": "no"}},
             7
         ]);
-        let expected = "\
-- name: \"a: b\"
+        let expected = r#"- name: "a: b"
   parts:
-    - m: 1
-      list: []
-    - m: 2
+  - m: 1
+    list: []
+  - m: 2
   none: null
-- name: \"c\"
+- name: "c\u202e\nd"
   inner:
-    \"x.y\": true
+    x.y: true
+    "no": "no"
 - 7
-";
-        assert_eq!(yaml(&value), expected);
+"#;
+        assert_eq!(escaped(&yaml(&value).unwrap()), expected);
     }
 
     #[test]

@@ -21,6 +21,7 @@ use crate::failure::Failure;
 use crate::operation::WaitArgs;
 use crate::output::print_text;
 use crate::signals::Signals;
+use crate::values::{show_time, unix_ms};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -85,7 +86,7 @@ pub(crate) async fn run(args: RolloutArgs) -> Result<(), Failure> {
 }
 
 fn log(line: &str) {
-    let now = humantime::format_rfc3339_seconds(std::time::SystemTime::now());
+    let now = show_time(unix_ms(std::time::SystemTime::now()));
     let _ = writeln!(io::stderr(), "{now} {line}");
 }
 

@@ -13,7 +13,7 @@ use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, key_values, print, printable};
-use crate::values::{count, parse_duration};
+use crate::values::{count, parse_duration, show_duration};
 
 /// Inspect and abort transactions. Read-committed consumers wait for the oldest open transaction.
 #[derive(Debug, Args)]
@@ -108,7 +108,7 @@ fn age(age: Duration) -> String {
         _ => Duration::from_secs(1),
     };
     let parts = age.as_nanos() / unit.as_nanos();
-    humantime::format_duration(unit * u32::try_from(parts).unwrap_or(u32::MAX)).to_string()
+    show_duration(unit * u32::try_from(parts).unwrap_or(u32::MAX))
 }
 
 fn partitions(entry: &TransactionSummary) -> usize {

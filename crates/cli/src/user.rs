@@ -3,7 +3,7 @@
 use std::io::{self, BufRead};
 
 use clap::{Args, Subcommand};
-use rand::Rng;
+use rand::RngExt;
 use rand::distr::Alphanumeric;
 use serde_json::json;
 

@@ -1,50 +1,18 @@
 //! Parsers for command-line values: sizes, durations, timestamps, escape sequences and key-value
 //! pairs.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use humantime::DurationError;
 use timberline_broker::config::ByteSize;
 use timberline_client::PointChoice;
 use timberline_client::{Codec, ResetTo};
+use timberline_text::{UnixTime, without_bom};
+pub(crate) use timberline_text::{parse_duration, show_duration, show_time};
 
 /// Parses a size such as `64KiB`. The default unit is bytes.
 pub(crate) fn parse_size(text: &str) -> Result<usize, String> {
     let size: ByteSize = text.parse()?;
     usize::try_from(size.0).map_err(|_| format!("{text} is too large"))
-}
-
-/// Parses a duration such as `5ms` or `1h30m`. Only `0` may omit the unit.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    if text == "0" {
-        return Ok(Duration::ZERO);
-    }
-    sum_of_terms(text).map_err(|error| format!("expected a time such as 250ms or 30s: {error}"))
-}
-
-/// Parses each number and its unit separately, because humantime panics on a sum of 2^64 seconds.
-fn sum_of_terms(mut text: &str) -> Result<Duration, DurationError> {
-    let mut sum = Duration::ZERO;
-    loop {
-        let unit = text.find(char::is_alphabetic).unwrap_or(text.len());
-        let next = text[unit..].find(|at: char| at.is_ascii_digit());
-        let (term, rest) = text.split_at(next.map_or(text.len(), |next| unit + next));
-        sum = sum
-            .checked_add(humantime::parse_duration(term)?)
-            .ok_or(DurationError::NumberOverflow)?;
-        if rest.is_empty() {
-            return Ok(sum);
-        }
-        text = rest;
-    }
-}
-
-/// Like [`parse_duration`], but refuses `10M`, which would mean months.
-pub(crate) fn parse_delay(text: &str) -> Result<Duration, String> {
-    match text.contains('M') {
-        true => Err("M is ambiguous; write m for minutes, or months".to_owned()),
-        false => parse_duration(text),
-    }
 }
 
 /// Parses a compression codec name.
@@ -59,8 +27,7 @@ pub(crate) fn parse_codec(text: &str) -> Result<Codec, String> {
 /// Returns the first line of a file or of standard input, without the leading byte-order mark that
 /// some editors add.
 pub(crate) fn first_line(text: &str) -> &str {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    text.lines().next().unwrap_or_default()
+    without_bom(text).lines().next().unwrap_or_default()
 }
 
 /// Parses `KEY=VALUE`.
@@ -77,7 +44,7 @@ pub(crate) fn parse_setting(text: &str) -> Result<(String, String), String> {
     let (key, value) = parse_pair(text)?;
     let convert = |item: &str| match key.rsplit('.').next()? {
         "ms" => {
-            let duration = parse_delay(item).ok()?;
+            let duration = parse_duration(item).ok()?;
             let is_exact = duration.subsec_nanos().is_multiple_of(1_000_000);
             is_exact.then(|| duration.as_millis().to_string())
         }
@@ -161,12 +128,12 @@ pub(crate) fn parse_from(text: &str) -> Result<From, String> {
             .map(From::Offset)
             .map_err(|_| format!("offset {text} is too large"));
     }
-    parse_time(text, SystemTime::now(), "beginning, end, an offset, or ").map(From::Time)
+    parse_time(text, "beginning, end, an offset, or ").map(From::Time)
 }
 
 /// Parses a TIME into milliseconds since the Unix epoch.
 pub(crate) fn parse_instant(text: &str) -> Result<i64, String> {
-    parse_time(text, SystemTime::now(), "")
+    parse_time(text, "")
 }
 
 /// Parses the number of a restore point, or a TIME.
@@ -182,105 +149,18 @@ pub(crate) fn parse_point(text: &str) -> Result<PointChoice, String> {
         Ok(_) => &format!("@{text}"),
         Err(_) => text,
     };
-    choice.at_ms = Some(parse_time(time, SystemTime::now(), "a point's number or ")?);
+    choice.at_ms = Some(parse_time(time, "a point's number or ")?);
     Ok(choice)
 }
 
 /// Parses a TIME argument into milliseconds since the Unix epoch. An error names the `alternatives`.
-fn parse_time(text: &str, now: SystemTime, alternatives: &str) -> Result<i64, String> {
-    if let Some(number) = text.strip_prefix('@') {
-        return parse_unix(number).ok_or_else(|| {
-            format!("`{text}`: @ must be followed by milliseconds since 1970, or by seconds in ten digits or with the unit s")
-        });
-    }
-    if let Some(ago) = text.strip_prefix('-').or_else(|| text.strip_suffix(" ago")) {
-        if ago
-            .split(|sign: char| !sign.is_ascii_alphabetic())
-            .any(|unit| unit == "M")
-        {
-            return Err(format!(
-                "`{text}`: M is ambiguous; write m for minutes, or months"
-            ));
-        }
-        let ago = sum_of_terms(ago)
-            .map_err(|error| format!("`{text}`: expected a relative time such as -15m: {error}"))?;
-        return Ok(unix_ms(now).saturating_sub(i64::try_from(ago.as_millis()).unwrap_or(i64::MAX)));
-    }
-    let midnight =
-        || parse_rfc3339(&format!("{text}T00:00Z")).filter(|_| text.len() == "YYYY-MM-DD".len());
-    parse_rfc3339(text).or_else(midnight).ok_or_else(|| {
-        format!(
-            "`{text}` is not {alternatives}a time: a date in UTC (2026-11-23), RFC 3339 with a zone (2026-11-23T12:00:00Z, 2026-11-23T13:00:00+01:00), @UNIX_TIME, or a relative time (-15m)"
-        )
-    })
-}
-
-/// Ten digits are seconds, as `date +%s` prints them. As milliseconds they would mean 1970.
-pub(crate) const SECONDS: std::ops::Range<i64> = 1_000_000_000..10_000_000_000;
-
-fn parse_unix(text: &str) -> Option<i64> {
-    // Later times are microseconds or nanoseconds.
-    const YEAR_10000_MS: i64 = 253_402_300_800_000;
-    let ms = match (text.strip_suffix("ms"), text.strip_suffix('s')) {
-        (Some(ms), _) => return ms.parse().ok(),
-        (_, Some(seconds)) => seconds.parse::<i64>().ok()?.checked_mul(1000)?,
-        _ => text
-            .parse()
-            .ok()
-            .map(|at| if SECONDS.contains(&at) { at * 1000 } else { at })?,
-    };
-    (ms < YEAR_10000_MS).then_some(ms)
-}
-
-/// Also accepts a space before the time or the zone, a time without seconds, `UTC`, and offsets such
-/// as `+0100` and `+01`.
-fn parse_rfc3339(text: &str) -> Option<i64> {
-    let (date, rest) = text
-        .split_once(['T', 't', ' '])
-        .filter(|(date, _)| date.len() == 10)?;
-    let (time, zone) = rest.split_at(rest.find(|at: char| !"0123456789:.,".contains(at))?);
-    let offset_minutes = match zone.trim_start() {
-        "Z" | "z" | "UTC" | "GMT" => 0,
-        zone => {
-            let (sign, digits) = zone.split_at_checked(1)?;
-            let sign = [("+", 1), ("-", -1)].iter().find(|at| at.0 == sign)?.1;
-            let (hours, minutes) = digits.split_at_checked(2)?;
-            let minutes = match minutes {
-                "" => "00",
-                _ => minutes.strip_prefix(':').unwrap_or(minutes),
-            };
-            let number = |part: &str, end: i64| {
-                let is_valid = part.len() == 2 && part.bytes().all(|at| at.is_ascii_digit());
-                part.parse::<i64>().ok().filter(|at| is_valid && *at < end)
-            };
-            sign * (number(hours, 24)? * 60 + number(minutes, 60)?)
-        }
-    };
-    let seconds = if time.len() == "HH:MM".len() {
-        ":00"
-    } else {
-        ""
-    };
-    let local = format!("{date}T{}{seconds}Z", time.replace(',', "."));
-    Some(unix_ms(humantime::parse_rfc3339(&local).ok()?) - offset_minutes * 60_000)
+fn parse_time(text: &str, alternatives: &str) -> Result<i64, String> {
+    UnixTime::parse(text, unix_ms(SystemTime::now()), alternatives).map(UnixTime::floor_ms)
 }
 
 pub(crate) fn unix_ms(time: SystemTime) -> i64 {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
-}
-
-/// Formats a time as RFC 3339 in UTC, or as milliseconds if it is out of range.
-pub(crate) fn show_time(unix_ms: i64) -> String {
-    /// The end of the year 9999.
-    const MS_MAX: u64 = 253_402_300_799_999;
-    match u64::try_from(unix_ms) {
-        Ok(ms) if ms <= MS_MAX => {
-            let time = UNIX_EPOCH + Duration::from_millis(ms);
-            humantime::format_rfc3339_millis(time).to_string()
-        }
-        _ => format!("@{unix_ms}ms"),
-    }
 }
 
 /// Formats a byte count with binary units.
@@ -331,19 +211,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_point_is_chosen_by_its_number_or_by_any_usual_spelling_of_a_time() {
+    fn a_point_is_chosen_by_its_number_or_by_a_time() {
         assert_eq!(parse_point("42").unwrap().number, Some(42));
-        for text in [
-            "2026-12-29T09:24:00Z",
-            "2026-12-29 09:24:00Z",
-            "2026-12-29T09:24Z",
-            "2026-12-29 09:24:00 UTC",
-            "2026-12-29 10:24:00 +0100",
-            "2026-12-29 10:24:00.000+01",
-            "2026-12-29T03:54:00,000-05:30",
-            "1798536240",
-            "@1798536240000",
-        ] {
+        for text in ["2026-12-29T09:24:00Z", "1798536240", "@1798536240000"] {
             let choice = parse_point(text).unwrap();
             assert_eq!(
                 (choice.at_ms, choice.number),
@@ -351,17 +221,7 @@ mod tests {
                 "{text}"
             );
         }
-        assert!(parse_point("15m ago").is_ok());
-        for text in [
-            "2026-12-29 09:24:00",
-            "2026-02-30",
-            "2026-12-29 09:24 CET",
-            "2026-12-29T09:24+1",
-            "09:24Z",
-            "é",
-        ] {
-            assert!(parse_point(text).is_err(), "{text}");
-        }
+        assert!(parse_point("2026-12-29 09:24:00").is_err());
     }
 
     #[test]
@@ -411,25 +271,10 @@ mod tests {
     }
 
     #[test]
-    fn relative_time_counts_from_now() {
-        parse_time("-15M", SystemTime::now(), "").unwrap_err();
-        parse_time("-15months", SystemTime::now(), "").unwrap();
-        let now = UNIX_EPOCH + Duration::from_secs(10_000);
-        assert_eq!(parse_time("-15m", now, ""), Ok(9_100_000));
-        assert_eq!(parse_time("-1h30m", now, ""), Ok(4_600_000));
-    }
-
-    #[test]
-    fn parses_sizes_durations_escapes_and_pairs() {
+    fn parses_sizes_escapes_and_pairs() {
         assert_eq!(parse_size("64KiB"), Ok(65_536));
         assert_eq!(parse_size("1000"), Ok(1000));
         assert!(parse_size("many").is_err());
-        assert_eq!(parse_duration("0"), Ok(Duration::ZERO));
-        assert_eq!(parse_duration("5ms"), Ok(Duration::from_millis(5)));
-        assert_eq!(parse_duration("1h 1.5m2s"), Ok(Duration::from_secs(3692)));
-        for text in ["", "5", "1m5", "18446744073709551615s 1000000000ns"] {
-            assert!(parse_duration(text).is_err(), "{text}");
-        }
         assert_eq!(parse_escaped(r"a\tb\n\x00\\").unwrap(), b"a\tb\n\0\\");
         assert!(parse_escaped(r"\q").is_err() && parse_escaped(r"\x1").is_err());
         assert!(parse_separator("").is_err());
@@ -463,8 +308,6 @@ mod tests {
     fn formats_human_readable_values() {
         assert_eq!(show_size(1023), "1023 B");
         assert_eq!(show_size(1536), "1.5 KiB");
-        assert_eq!(show_time(1_700_000_000_250), "2023-11-14T22:13:20.250Z");
-        assert_eq!(show_time(-5), "@-5ms");
     }
 
     #[test]

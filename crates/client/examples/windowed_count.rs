@@ -27,7 +27,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::Parser;
 use parking_lot::Mutex;
-use redb::{Database, DatabaseError, ReadableTable, TableDefinition};
+use redb::{Database, DatabaseError, ReadableDatabase, ReadableTable, TableDefinition};
 use timberline_client::{
     AssignedPartition, Client, ClientOptions, ConsumerOptions, GroupOptions, Isolation,
     ListenerFuture, Position, RebalanceListener, RecordBatch, Revocation, TopicPartition,

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 /// The initial cap on a delay.
 const INITIAL_CAP: Duration = Duration::from_millis(50);

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use rand::prelude::IndexedRandom;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use timberline_kafka::messages::*;
 use timberline_kafka::wire::{Error, Input, Output, Wire};
 use timberline_kafka::{Api, Head, Records, Request, consumer, frame};

@@ -249,8 +249,8 @@ mod tests {
     fn matches_the_rfc_7677_example() {
         let salt = STANDARD.decode("W22ZaJ0SNY7soEsUEjb6gQ==").unwrap();
         let mut salted = vec![0; 32];
-        ring::pbkdf2::derive(
-            ring::pbkdf2::PBKDF2_HMAC_SHA256,
+        aws_lc_rs::pbkdf2::derive(
+            aws_lc_rs::pbkdf2::PBKDF2_HMAC_SHA256,
             std::num::NonZeroU32::new(4096).unwrap(),
             &salt,
             b"pencil",

@@ -12,7 +12,6 @@ mod credential;
 mod exchange;
 mod prover;
 mod token;
-mod token_crypto;
 
 pub use cache::PasswordCache;
 pub use credential::{Credential, ITERATIONS, ITERATIONS_MAX, Mechanism};

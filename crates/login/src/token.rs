@@ -147,7 +147,6 @@ impl TokenKeys {
     /// # Errors
     /// Fails if the set is malformed or has no usable key.
     pub fn read(text: &str) -> Result<TokenKeys, String> {
-        crate::token_crypto::install();
         let set: JwkSet = serde_json::from_str(text).map_err(|error| error.to_string())?;
         let keys: Vec<Key> = set.keys.into_iter().filter_map(Key::read).collect();
         match keys.is_empty() {
@@ -203,8 +202,8 @@ impl TokenKeys {
 
 #[cfg(test)]
 mod tests {
-    use ring::rand::SystemRandom;
-    use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
+    use aws_lc_rs::rand::SystemRandom;
+    use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 
     use super::*;
 
@@ -217,7 +216,7 @@ mod tests {
         let random = SystemRandom::new();
         let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
         let pkcs8 = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
-        let pair = EcdsaKeyPair::from_pkcs8(algorithm, pkcs8.as_ref(), &random).unwrap();
+        let pair = EcdsaKeyPair::from_pkcs8(algorithm, pkcs8.as_ref()).unwrap();
         let point = pair.public_key().as_ref();
         let (x, y) = point[1..].split_at(32);
         let coordinate = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);

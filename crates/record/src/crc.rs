@@ -13,7 +13,7 @@ const POWERS: [u32; 64] = powers();
 
 /// Computes the checksum of batches and frames.
 pub fn crc32c(bytes: &[u8]) -> u32 {
-    crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, bytes) as u32
+    crc_fast::crc32_iscsi(bytes)
 }
 
 const fn powers() -> [u32; 64] {

@@ -59,14 +59,14 @@ impl Paths {
                 .with_client_auth_cert(files::certificates(chain)?, files::key(key)?)
                 .map_err(|error| Error::Unusable(format!("{}: {error}", chain.display())))?,
         };
-        Ok(with_protocol(config, b"h2"))
+        Ok(with_protocol(config, b"h2").into())
     }
 }
 
 /// Sets the protocol to negotiate with ALPN.
-fn with_protocol(mut config: ClientConfig, protocol: &[u8]) -> Arc<ClientConfig> {
+fn with_protocol(mut config: ClientConfig, protocol: &[u8]) -> ClientConfig {
     config.alpn_protocols = vec![protocol.to_vec()];
-    Arc::new(config)
+    config
 }
 
 impl std::fmt::Debug for ClientTls {
@@ -122,14 +122,12 @@ impl ClientTls {
 
     /// Configures ALPN for HTTP/2.
     pub(crate) fn of(config: ClientConfig) -> ClientTls {
-        let source = Source::Fixed(with_protocol(config, b"h2"));
+        let source = Source::Fixed(with_protocol(config, b"h2").into());
         ClientTls { source }
     }
 
-    pub(crate) fn for_http1(&self) -> ClientTls {
-        let config = ClientConfig::clone(&self.config());
-        let source = Source::Fixed(with_protocol(config, b"http/1.1"));
-        ClientTls { source }
+    pub(crate) fn for_http1(&self) -> ClientConfig {
+        with_protocol(ClientConfig::clone(&self.config()), b"http/1.1")
     }
 
     /// A blocking variant of [`ClientTls::shake_hands`] for one HTTP/1.1 request. The first write
@@ -142,7 +140,7 @@ impl ClientTls {
         address: &str,
         stream: std::net::TcpStream,
     ) -> io::Result<StreamOwned<ClientConnection, std::net::TcpStream>> {
-        let connection = ClientConnection::new(self.for_http1().config(), name_of(address)?);
+        let connection = ClientConnection::new(self.for_http1().into(), name_of(address)?);
         let connection = connection.map_err(io::Error::other)?;
         Ok(StreamOwned::new(connection, stream))
     }

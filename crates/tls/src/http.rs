@@ -1,15 +1,14 @@
 //! The HTTP client that tools use to query a broker's HTTP listener.
 
+use std::error::Error;
 use std::io;
 
-use http_body_util::{BodyExt, Empty};
-use hyper::body::Bytes;
-use hyper::header::{AUTHORIZATION, HOST};
-use hyper::{Request, StatusCode};
-use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
+use reqwest::header::AUTHORIZATION;
+use reqwest::redirect::Policy;
+use reqwest::{Client, StatusCode};
 
-use crate::{ClientTls, Outgoing};
+use crate::ClientTls;
+use crate::explain::explained;
 
 /// Sends a GET request to HOST:PORT and returns the status and the first `bytes_max` bytes of the
 /// body. `authorization` is never sent without TLS. The caller sets the timeout.
@@ -23,40 +22,44 @@ pub async fn get(
     authorization: Option<&str>,
     bytes_max: usize,
 ) -> io::Result<(StatusCode, Vec<u8>)> {
-    let stream = TcpStream::connect(address).await?;
-    let stream = match tls {
-        Some(tls) => tls.for_http1().shake_hands(address, stream).await?,
-        None => Outgoing::Plain(stream),
+    let builder = Client::builder().no_proxy().redirect(Policy::none());
+    let (scheme, builder) = match tls {
+        Some(tls) => ("https", builder.tls_backend_preconfigured(tls.for_http1())),
+        // A container may have no CA certificates to load.
+        None => ("http", builder.tls_certs_only([])),
     };
-    let mut request = Request::get(path).header(HOST, address);
+    let client = builder.build().map_err(cause)?;
+    let mut request = client.get(format!("{scheme}://{address}{path}"));
     if let Some(authorization) = tls.and(authorization) {
         request = request.header(AUTHORIZATION, authorization);
     }
-    let request = request
-        .body(Empty::<Bytes>::new())
-        .map_err(io::Error::other)?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(cause)?;
-    let exchange = async move {
-        let mut response = sender.send_request(request).await?;
-        let mut body = Vec::new();
-        while body.len() < bytes_max
-            && let Some(frame) = response.frame().await
-        {
-            body.extend_from_slice(&frame?.into_data().unwrap_or_default());
-        }
-        body.truncate(bytes_max);
-        Ok((response.status(), body))
-    };
-    // The connection ends when the exchange drops the sender.
-    tokio::join!(biased; exchange, connection).0.map_err(cause)
+    let mut response = request.send().await.map_err(cause)?;
+    let mut body = Vec::new();
+    while body.len() < bytes_max
+        && let Some(chunk) = response.chunk().await.map_err(cause)?
+    {
+        body.extend_from_slice(&chunk);
+    }
+    body.truncate(bytes_max);
+    Ok((response.status(), body))
 }
 
-fn cause(error: hyper::Error) -> io::Error {
-    io::Error::other(
-        std::error::Error::source(&error)
-            .unwrap_or(&error)
-            .to_string(),
-    )
+/// The innermost cause, because the outer errors only name the request.
+fn cause(error: reqwest::Error) -> io::Error {
+    let mut cause: &(dyn Error + 'static) = &error;
+    loop {
+        // The `source` of an I/O error skips the error that it wraps.
+        let inner = match cause
+            .downcast_ref()
+            .map(|io: &io::Error| (io, io.get_ref()))
+        {
+            Some((io, Some(inner))) if inner.is::<rustls::Error>() => return explained(io),
+            Some((_, Some(inner))) => Some(inner as &dyn Error),
+            _ => cause.source(),
+        };
+        match inner {
+            Some(inner) => cause = inner,
+            None => return io::Error::other(cause.to_string()),
+        }
+    }
 }

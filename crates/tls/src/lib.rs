@@ -13,6 +13,7 @@ mod client;
 mod dial;
 mod explain;
 mod files;
+#[cfg(feature = "http")]
 pub mod http;
 mod incoming;
 mod optional_auth;
@@ -30,12 +31,8 @@ pub use incoming::{Accepts, Incoming, PeerCertificate, asks_for_tls};
 pub use outgoing::Outgoing;
 
 /// The cryptography provider.
-#[allow(
-    deprecated,
-    reason = "ring builds with a C compiler in seconds; post-quantum key exchange would require aws-lc"
-)]
 fn provider() -> std::sync::Arc<rustls::crypto::CryptoProvider> {
-    std::sync::Arc::new(rustls::crypto::ring::default_provider())
+    std::sync::Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
 /// A TLS configuration error.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use timberline_client::{Client, ClientOptions, ProducerOptions, ProducerRecord};
 use timberline_worker::{
     Event, Job, Keyed, Metrics, Options, Output, PartitionMetrics, SnapshotStore, Worker,

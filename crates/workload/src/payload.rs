@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 /// Size of the random pool from which values are sliced. Far larger than any compression window or
 /// batch.

@@ -1,8 +1,7 @@
 //! Runs a broker as a child process.
 
 use std::fs::{File, OpenOptions};
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -315,13 +314,18 @@ impl Drop for BrokerProcess {
     }
 }
 
+/// Uses its own thread, because the caller may be blocking a runtime.
 fn is_ready(http: SocketAddr) -> std::io::Result<bool> {
-    let mut stream = TcpStream::connect(http)?;
-    stream.set_read_timeout(Some(Duration::from_secs(1)))?;
-    stream.write_all(b"GET /readyz HTTP/1.1\r\nhost: broker\r\nconnection: close\r\n\r\n")?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    Ok(response.starts_with("HTTP/1.1 200"))
+    let probe = std::thread::spawn(move || {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_all().build()?.block_on(async {
+            let address = http.to_string();
+            let response = timberline_tls::http::get(&address, "/readyz", None, None, 0);
+            let (status, _) = tokio::time::timeout(Duration::from_secs(1), response).await??;
+            Ok(status.is_success())
+        })
+    });
+    probe.join().unwrap_or(Ok(false))
 }
 
 /// Client options for a readiness check.

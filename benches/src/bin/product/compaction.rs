@@ -5,7 +5,7 @@ use std::io::Write;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use timberline_benches::{MB, Spread, bench_dir, print_line, random_bytes};
 use timberline_client::{
     Client, ClientOptions, ConfigChange, ConsumerOptions, NewTopic, Position, ProducerOptions,

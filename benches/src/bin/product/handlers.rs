@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use timberline_benches::{Spread, bench_dir, print_line, random_bytes};
 use timberline_client::{
     Client, ClientOptions, ConsumedRecord, Error, GroupOptions, NewTopic, ProcessOptions,

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use axum::http::{HeaderMap, header};
+use percent_encoding::percent_decode_str;
 use timberline_proto::error::{ApiError, Reason};
 
 use crate::config::BrokerConfig;
@@ -24,32 +25,16 @@ pub(crate) fn segments(path: &str) -> Result<Vec<String>, ApiError> {
     if parts.len() > PARTS_MAX {
         return Err(ApiError::invalid("path", "the path has too many segments"));
     }
-    parts.into_iter().map(|part| decoded(part, false)).collect()
+    parts.into_iter().map(decoded).collect()
 }
 
-/// Undoes percent-encoding.
-fn decoded(text: &str, plus_is_space: bool) -> Result<String, ApiError> {
-    let wrong = || {
-        ApiError::invalid(
-            "path",
-            format!("`{}` is not percent-encoded UTF-8", truncated(text)),
-        )
-    };
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        bytes.push(match byte {
-            b'%' => {
-                let digit = |byte: Option<u8>| char::from(byte.unwrap_or(b'?')).to_digit(16);
-                let (high, low) = (digit(rest.next()), digit(rest.next()));
-                let (high, low) = high.zip(low).ok_or_else(wrong)?;
-                (high * 16 + low) as u8
-            }
-            b'+' if plus_is_space => b' ',
-            other => other,
-        });
-    }
-    String::from_utf8(bytes).map_err(|_| wrong())
+/// Undoes percent-encoding. As in browsers, a `%` without two hexadecimal digits stands for itself.
+fn decoded(text: &str) -> Result<String, ApiError> {
+    let decoded = percent_decode_str(text).decode_utf8();
+    decoded.map(String::from).map_err(|_| {
+        let message = format!("`{}` is not percent-encoded UTF-8", truncated(text));
+        ApiError::invalid("path", message)
+    })
 }
 
 /// Truncates text for an error message.
@@ -81,9 +66,13 @@ impl Query {
     /// parameters.
     pub(crate) fn parse(text: &str) -> Result<Query, ApiError> {
         let mut all: Vec<(String, String)> = Vec::new();
-        for pair in text.split('&').filter(|pair| !pair.is_empty()) {
+        for pair in text
+            .replace('+', " ")
+            .split('&')
+            .filter(|pair| !pair.is_empty())
+        {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let name = decoded(name, true)?;
+            let name = decoded(name)?;
             if all.iter().any(|(known, _)| *known == name) || all.len() == PARTS_MAX {
                 let message = format!(
                     "parameter `{}` is repeated, or there are too many parameters",
@@ -91,7 +80,7 @@ impl Query {
                 );
                 return Err(ApiError::invalid("query", message));
             }
-            all.push((name, decoded(value, true)?));
+            all.push((name, decoded(value)?));
         }
         Ok(Query(all))
     }
@@ -267,7 +256,8 @@ mod tests {
             ["api", "groups", "a/b ü"]
         );
         assert_eq!(segments("a+b").unwrap(), ["a+b"]);
-        for bad in ["%", "%2", "%zz", "%ff", &"/".repeat(PARTS_MAX)] {
+        assert_eq!(segments("5%/%zz").unwrap(), ["5%", "%zz"]);
+        for bad in ["%ff", &"/".repeat(PARTS_MAX)] {
             assert!(segments(bad).is_err(), "{bad}");
         }
         let query = Query::parse("q=a+b%26c&from=7&live=true&empty").unwrap();

@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 use timberline_proto::procedures::{ATTEMPTS, BACKOFF};
 use timberline_proto::v1::{self, reset_offsets_item::To};
 
-use super::time::{duration_ms, rfc3339_ms};
+use super::time::{duration_ms, time_ms};
 
 /// Enough for the longest list of topics. Parsed lists take many times their size.
 pub(super) const BYTES_MAX: usize = 256 << 10;
@@ -62,14 +62,19 @@ fn text_of(json: &RawValue) -> String {
 }
 
 fn start(text: &str, now_ms: i64) -> Result<v1::ResetOffsetsItem, String> {
-    let ago = || Some(now_ms - duration_ms(text.trim_start_matches('-')).ok()?);
     let to = match (text, text.parse()) {
         ("beginning" | "earliest", _) => To::Earliest(true),
         ("end" | "latest", _) => To::Latest(true),
         (_, Ok(offset @ 0..)) => To::Offset(offset),
-        _ => To::TimestampMs(rfc3339_ms(text).or_else(ago).ok_or(
-            "`from` must be beginning, end, an offset, a time in RFC 3339, or an age such as 2h",
-        )?),
+        _ => To::TimestampMs(match duration_ms(text) {
+            Ok(age_ms) => now_ms - age_ms,
+            Err(_) => time_ms(
+                text,
+                now_ms,
+                "beginning, end, an offset, an age such as 2h, or ",
+            )
+            .map_err(|problem| format!("`from`: {problem}"))?,
+        }),
     };
     Ok(v1::ResetOffsetsItem {
         to: Some(to),

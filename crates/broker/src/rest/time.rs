@@ -1,36 +1,24 @@
 //! Durations and times in requests.
 
-use chrono::DateTime;
 use timberline_state::delays::time;
 use timberline_state::topic::delivery::DELAY_MS_MAX;
+use timberline_text::{UnixTime, parse_duration};
 
 /// Parses a duration such as `10s` into milliseconds.
 pub(super) fn duration_ms(text: &str) -> Result<i64, String> {
-    // The parser takes M for months, and panics if the sum is exactly 2^64 seconds.
-    let parsed = std::panic::catch_unwind(|| humantime::parse_duration(text).ok())
-        .ok()
-        .flatten()
-        .filter(|_| !text.contains('M'));
-    let ms =
-        parsed.and_then(|duration| i64::try_from(duration.as_nanos().div_ceil(1_000_000)).ok());
-    ms.filter(|ms| *ms <= DELAY_MS_MAX).ok_or_else(|| {
-        format!(
-            "`{text:.40}` is not a duration with a unit, such as 10s or 2h, of at most ten years"
-        )
-    })
+    let ms = parse_duration(text)?.as_nanos().div_ceil(1_000_000);
+    let ms = i64::try_from(ms).ok().filter(|ms| *ms <= DELAY_MS_MAX);
+    ms.ok_or_else(|| format!("`{text:.40}` is longer than ten years"))
 }
 
-/// Rounds up, so that no record is early.
-pub(super) fn rfc3339_ms(text: &str) -> Option<i64> {
+/// Parses a time into Unix milliseconds. Rounds up, so that no record is early.
+pub(super) fn time_ms(text: &str, now_ms: i64, alternatives: &str) -> Result<i64, String> {
     // An unescaped plus in a query arrives as a space.
-    let with_plus = || {
-        text.rsplit_once(' ')
-            .map(|(local, offset)| format!("{local}+{offset}"))
-    };
-    let parse = |text: &str| DateTime::parse_from_rfc3339(text).ok();
-    let time = parse(text).or_else(|| parse(&with_plus()?))?;
-    let has_fraction = !time.timestamp_subsec_nanos().is_multiple_of(1_000_000);
-    Some(time.timestamp_millis() + i64::from(has_fraction))
+    let with_plus = text
+        .rsplit_once(' ')
+        .and_then(|(local, offset)| UnixTime::parse_zoned(&format!("{local}+{offset}")));
+    let time = with_plus.map_or_else(|| UnixTime::parse(text, now_ms, alternatives), Ok);
+    time.map(UnixTime::ceil_ms)
 }
 
 /// The delivery time in Unix milliseconds, if one of the two fields is given.
@@ -46,9 +34,7 @@ pub(super) fn delivery_ms(
         (None, Some(text)) if text.bytes().all(|byte| byte.is_ascii_digit()) => {
             time::parse(Some(text.as_bytes()))
         }
-        (None, Some(text)) => rfc3339_ms(text).ok_or_else(|| {
-            format!("`{text:.40}` is neither Unix milliseconds nor a time in RFC 3339 with a zone")
-        }),
+        (None, Some(text)) => time_ms(text, now_ms, "Unix milliseconds or "),
     };
     time.map(Some)
 }
@@ -58,24 +44,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_has_exactly_one_zone() {
+    fn a_space_before_an_offset_is_a_plus_and_fractions_round_up() {
         for text in [
-            "2023-11-14T22:13:20Z",
             "2023-11-14 22:13:20z",
-            "2023-11-14t23:13:20+01:00",
             "2023-11-14T23:13:20 01:00",
             "2023-11-14T16:43:19.9990001-05:30",
         ] {
-            assert_eq!(rfc3339_ms(text), Some(1_700_000_000_000), "{text}");
+            assert_eq!(time_ms(text, 0, ""), Ok(1_700_000_000_000), "{text}");
         }
-        for zone in [
-            "", "Z+01:00", "Z 01:00", "+01:00Z", "ZZ", "Z123Z", ".5+01:0Z", ".Z", "+24:00", "é",
-        ] {
-            assert_eq!(
-                rfc3339_ms(&format!("2023-11-14T22:13:20{zone}")),
-                None,
-                "{zone}"
-            );
+        for text in ["2023-11-14 22:13", "2023-11-14T22:13:20Z 01:00"] {
+            assert!(time_ms(text, 0, "").is_err(), "{text}");
         }
     }
 }

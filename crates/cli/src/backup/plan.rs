@@ -7,7 +7,7 @@ use timberline_client::{RestorePlan, is_internal_topic};
 
 use super::{point_name, point_value};
 use crate::output::{columns, key_values, printable};
-use crate::values::{count, show_size, show_time};
+use crate::values::{count, show_duration, show_size, show_time};
 
 pub(super) fn value(plan: &RestorePlan) -> Value {
     let topics = plan.topics.iter().map(|topic| {
@@ -46,7 +46,7 @@ pub(super) fn table(plan: &RestorePlan) -> String {
     let age = Duration::from_secs(plan.age_ms.max(0).unsigned_abs() / 1000);
     let mut head = vec![
         ("point", point_name(&plan.point)),
-        ("age", humantime::format_duration(age).to_string()),
+        ("age", show_duration(age)),
         ("cluster", plan.source_cluster_id.clone()),
     ];
     head.extend(plan.point.verified_ms.map(|ms| ("verified", show_time(ms))));

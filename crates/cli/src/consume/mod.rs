@@ -349,7 +349,7 @@ pub(crate) async fn run(mut args: ConsumeArgs) -> Result<(), Failure> {
     };
     let (ranges, missing) = planner.plan(partitions).await?;
     if let Some(From::Offset(offset)) = args.until
-        && offset >= crate::values::SECONDS.start
+        && offset >= timberline_text::UNIX_SECONDS.start
         && ranges.values().all(|range| range.to < Some(offset))
     {
         let _ = writeln!(

@@ -16,7 +16,7 @@ use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, print};
 use crate::signals::Signals;
-use crate::values::{count, parse_duration, show_time};
+use crate::values::{count, parse_duration, show_duration, show_time};
 use crate::waiting::transaction_note;
 
 /// Show a group's lag per partition.
@@ -129,7 +129,7 @@ pub(super) fn lag_table(partitions: &[&GroupPartition]) -> String {
                 0 => Duration::from_millis(time.as_millis() as u64),
                 seconds => Duration::from_secs(seconds),
             };
-            humantime::format_duration(displayed).to_string()
+            show_duration(displayed)
         });
         vec![
             entry.topic.clone(),

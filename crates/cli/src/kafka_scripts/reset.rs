@@ -1,14 +1,14 @@
 //! `kafka-consumer-groups --reset-offsets`.
 
-use chrono::DateTime;
 use clap::Args;
+use timberline_text::{UnixTime, parse_iso_duration};
 
 use super::cluster::check;
 use super::offsets::{EARLIEST, LATEST, Offsets};
 use super::routing::{Partition, Router};
 use crate::failure::Failure;
 use crate::output::warn;
-use crate::values::parse_instant;
+use crate::values::unix_ms;
 
 #[derive(Debug, Args)]
 pub(super) struct ResetArgs {
@@ -44,22 +44,17 @@ pub(super) struct ResetArgs {
     dry_run: bool,
 }
 
+/// As in Kafka's tool, a time without a zone is in UTC.
 fn parse_datetime(text: &str) -> Result<i64, String> {
-    let parse = |text: &str| DateTime::parse_from_str(text, "%Y-%m-%dT%H:%M:%S%.f%#z");
-    let time = parse(text).or_else(|_| parse(&format!("{text}Z")));
-    time.map(|time| time.timestamp_millis())
-        .map_err(|error| error.to_string())
+    let time = UnixTime::parse_zoned(text).or_else(|| UnixTime::parse_zoned(&format!("{text}Z")));
+    let expected = || "expected a time such as 2026-11-23T12:00:00.000".to_owned();
+    time.map(UnixTime::floor_ms).ok_or_else(expected)
 }
 
 /// The time that lies a duration in ISO 8601 back.
 fn parse_age(text: &str) -> Result<i64, String> {
-    let text = text.to_lowercase();
-    let (days, time) = text.split_once('t').unwrap_or((&text, ""));
-    let days = days
-        .strip_prefix('p')
-        .filter(|days| !days.contains(['m', 'y']));
-    let time = days.and_then(|days| parse_instant(&format!("-{days}{time}")).ok());
-    time.ok_or_else(|| "expected a duration such as PT15M or P1DT2H".to_owned())
+    let age = parse_iso_duration(text).ok_or("expected a duration such as PT15M or P1DT2H")?;
+    Ok(unix_ms(std::time::SystemTime::now()) - age.as_millis() as i64)
 }
 
 impl ResetArgs {

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use clap::Args;
 use timberline_client::{DELIVER_AT_HEADER, ProducerRecord};
 
-use crate::values::{parse_delay, parse_instant, show_time, unix_ms};
+use crate::values::{parse_duration, parse_instant, show_time, unix_ms};
 
 /// An earlier time is probably a mistake, such as a wrong zone.
 const PAST_MS_MAX: i64 = 60_000;
@@ -13,7 +13,7 @@ const PAST_MS_MAX: i64 = 60_000;
 #[derive(Debug, Args)]
 pub(super) struct DeliveryArgs {
     /// Deliver each record this long after it is read. See `timberline delay`.
-    #[arg(long, value_name = "TIME", value_parser = parse_delay)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     delay: Option<Duration>,
 
     /// Deliver the records at this time: RFC 3339 with a zone, or @UNIX_TIME.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use timberline_client::{Error, ProducerRecord, Reason};
+use timberline_text::UNIX_SECONDS;
 use timberline_workload::{FailedRecord, Outcomes, Tally};
 use tokio::runtime::Handle;
 
@@ -20,7 +21,7 @@ use crate::failure::Failure;
 use crate::json::RecordJson;
 use crate::produce::records::{bad_line, with_resume_hint};
 use crate::schema::Encoder;
-use crate::values::{SECONDS, Separator, count};
+use crate::values::{Separator, count};
 
 /// How long to wait for in-flight records after a signal.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -438,7 +439,7 @@ impl Feeder<'_> {
             while let Some(found) = records.next()? {
                 let messages = found.json.messages();
                 let record = self.record(found.json, template, found.line)?;
-                let is_seconds = (record.timestamp_ms).is_some_and(|at| SECONDS.contains(&at));
+                let is_seconds = (record.timestamp_ms).is_some_and(|at| UNIX_SECONDS.contains(&at));
                 if is_seconds && !std::mem::replace(&mut has_warned, true) {
                     let _ = writeln!(
                         io::stderr(),

@@ -17,7 +17,7 @@ use crate::confirm::confirm_for;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, print, printable};
-use crate::values::count;
+use crate::values::{count, show_duration};
 
 /// The number of records that `retry --all` lists at a time.
 const PAGE_RECORDS: usize = 1_000;
@@ -189,7 +189,7 @@ fn record_row((at, record): &(&QueuePartition, UnfinishedRecord)) -> Vec<String>
         .unwrap_or_default()
         .as_millis()
         .div_ceil(1_000);
-    let remaining = humantime::format_duration(Duration::from_secs(remaining as u64));
+    let remaining = show_duration(Duration::from_secs(remaining as u64));
     let detail = match (record.state, &record.holder, record.blocked_by) {
         (_, Some(holder), _) => Some(format!("held by {holder}; the lock expires in {remaining}")),
         (RecordState::Retrying, ..) => Some(format!("next attempt in {remaining}")),

@@ -15,7 +15,7 @@ use crate::complete::{queues, topics};
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
-use crate::values::{From, parse_duration, parse_from, parse_setting};
+use crate::values::{From, parse_duration, parse_from, parse_setting, show_duration};
 
 const ATTEMPTS: &str = "share.delivery.count.limit";
 const BACKOFF: &str = "share.retry.backoff.ms";
@@ -181,8 +181,7 @@ pub(super) fn summary(entries: &[ConfigEntry]) -> Vec<(&'static str, String)> {
         let steps = value(key)
             .split(',')
             .filter_map(|ms| ms.trim().parse().ok());
-        let steps =
-            steps.map(|ms| humantime::format_duration(Duration::from_millis(ms)).to_string());
+        let steps = steps.map(|ms| show_duration(Duration::from_millis(ms)));
         steps.collect::<Vec<_>>().join(", ")
     };
     let or = |text: String, otherwise: &str| {

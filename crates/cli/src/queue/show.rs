@@ -16,6 +16,7 @@ use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, key_values, print, printable};
 use crate::scheduled::{self, Scheduled};
+use crate::values::show_duration;
 
 /// The number of queues that a listing describes at a time.
 const CONCURRENT_DESCRIBES: usize = 8;
@@ -78,9 +79,7 @@ fn show_age(age: Option<Duration>) -> String {
     let age = age
         .filter(|age| !age.is_zero())
         .map(|age| Duration::from_secs(age.as_secs()));
-    age.map_or("-".to_owned(), |age| {
-        humantime::format_duration(age).to_string()
-    })
+    age.map_or("-".to_owned(), |age| show_duration(age))
 }
 
 fn queue_value(queue: &QueueDescription) -> Value {

@@ -55,8 +55,6 @@ impl Api {
                 "Run it with `kubectl exec deployment/RELEASE-timberline-rollout -- /timberline rollout status`.",
             )
         })?;
-        #[allow(deprecated, reason = "ring, as in timberline-tls")]
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let trusted = Certificate::from_pem_bundle(credential("ca.crt")?.as_bytes());
         let builder = Client::builder()
             .tls_certs_only(trusted.map_err(unreachable)?)

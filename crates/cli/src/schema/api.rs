@@ -106,8 +106,6 @@ impl Api {
         let url = url.ok_or_else(|| {
             Failure::usage("expected one registry URL, such as http://localhost:8081")
         })?;
-        #[allow(deprecated, reason = "ring, as in timberline-tls")]
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let mut builder = reqwest::Client::builder()
             .timeout(timeout)
             .redirect(reqwest::redirect::Policy::none());

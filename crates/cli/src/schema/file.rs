@@ -76,7 +76,7 @@ impl SchemaFile {
         if text.len() as u64 == FILE_BYTES_MAX {
             return Err(failed(std::io::ErrorKind::FileTooLarge.into()));
         }
-        let text = text.trim_start_matches('\u{feff}');
+        let text = timberline_text::without_bom(&text);
         let kind = self.kind.or_else(|| self.guess_kind(text));
         let kind = kind.ok_or_else(|| match serde_json::from_str::<Value>(text) {
             Err(error) if text.trim_start().starts_with('{') => {

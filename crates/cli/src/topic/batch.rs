@@ -77,7 +77,7 @@ pub(super) async fn for_each(
     printed = printed.and(print(output, &values.into(), String::new));
     let last = failures.pop();
     for failure in failures {
-        failure.report();
+        let _ = failure.report();
     }
     last.map_or(printed, Err)
 }

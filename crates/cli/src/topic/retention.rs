@@ -9,7 +9,7 @@ use timberline_client::{Admin, ConfigChange, ConfigEntry, Error, Position, Reaso
 use super::batch::confirm_all;
 use crate::failure::{Failure, cause_of};
 use crate::output::warn;
-use crate::values::show_size;
+use crate::values::{show_duration, show_size};
 
 const KEYS: [&str; 3] = ["retention.ms", "retention.bytes", "cleanup.policy"];
 /// A deletion within this time counts as an effect of the change. That covers a month that is
@@ -65,7 +65,7 @@ impl Lowered {
             ));
         }
         if let Some(ms) = self.ms {
-            let age = humantime::format_duration(Duration::from_millis(ms.unsigned_abs()));
+            let age = show_duration(Duration::from_millis(ms.unsigned_abs()));
             warn(&format!(
                 "retention of {topic} {deletes} records that are older than {age}"
             ));

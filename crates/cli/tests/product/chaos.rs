@@ -11,7 +11,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use rustix::process::Signal;
 use timberline_workload::drill::rebuild::{self, RebuildOptions, RebuildScenario};
 use timberline_workload::{Cluster, ClusterOptions};

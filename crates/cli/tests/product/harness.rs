@@ -367,7 +367,7 @@ pub(crate) fn segments(data_dir: &Path) -> Vec<PathBuf> {
 
 /// Random bytes.
 pub(crate) fn random(len: usize) -> Vec<u8> {
-    use rand::{RngCore, SeedableRng};
+    use rand::{Rng, SeedableRng};
     let mut bytes = vec![0; len];
     rand::rngs::SmallRng::seed_from_u64(7).fill_bytes(&mut bytes);
     bytes

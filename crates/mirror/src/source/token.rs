@@ -94,7 +94,7 @@ impl TokenSource {
             TokenSource::File(path) => read_bounded(tokio::fs::File::open(path).await?).await?,
             TokenSource::Command(command) => output_of(command).await?,
         };
-        match text.trim_start_matches('\u{feff}').trim() {
+        match timberline_text::without_bom(&text).trim() {
             token
                 if !token.is_empty()
                     && !token.starts_with(['{', '"'])

@@ -30,7 +30,7 @@ struct Check {
 
 fn read(file: &PathBuf) -> Result<TokenKeys, String> {
     let text = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
-    TokenKeys::read(text.trim_start_matches('\u{feff}'))
+    TokenKeys::read(timberline_text::without_bom(&text))
 }
 
 impl Tokens {

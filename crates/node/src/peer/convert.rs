@@ -3,6 +3,7 @@
 //! what the leader sent.
 
 use bytes::Bytes;
+use crc_fast::{CrcAlgorithm, Digest};
 use prost::Message;
 use timberline_consensus::{
     Append, AppendReply, Body, Candidacy, Envelope, Frame, Mismatch, SnapshotMark, VoteReply,
@@ -408,7 +409,7 @@ pub(crate) struct Condition {
 /// # Errors
 /// `MALFORMED_MESSAGE`.
 pub(super) fn read_hello(bytes: Bytes, checksum: Option<u32>) -> Result<pb::PeerHello, ApiError> {
-    compare(checksum, crc32c::crc32c(&bytes))?;
+    compare(checksum, timberline_record::crc32c(&bytes))?;
     pb::PeerHello::decode(bytes).map_err(|error| malformed(error.to_string()))
 }
 
@@ -457,12 +458,12 @@ pub(super) fn read_batch(bytes: Bytes, checksum: Option<u32>) -> Result<Received
 /// Bounds the item counts before decoding, because two encoded bytes can expand to hundreds.
 /// Returns the batch's checksum; see `PeerMessage.checksum`.
 fn count_and_sum(batch: &[u8]) -> Result<u32, ApiError> {
-    let (mut checksum, mut summed) = (0, 0);
+    let (mut checksum, mut summed) = (Digest::new(CrcAlgorithm::Crc32Iscsi), 0);
     let mut leave_out = |field, payload: &[u8]| {
         if field == FRAME_PAYLOAD {
             // The fields are slices of the batch and are visited in order.
             let at = payload.as_ptr().addr() - batch.as_ptr().addr();
-            checksum = crc32c::crc32c_append(checksum, &batch[summed..at]);
+            checksum.update(&batch[summed..at]);
             summed = at + payload.len();
         }
         Ok(())
@@ -490,7 +491,8 @@ fn count_and_sum(batch: &[u8]) -> Result<u32, ApiError> {
         }
         Ok(())
     })?;
-    Ok(crc32c::crc32c_append(checksum, &batch[summed..]))
+    checksum.update(&batch[summed..]);
+    Ok(checksum.finalize() as u32)
 }
 
 fn count(total: &mut usize, bound: usize, item_name: &str) -> Result<(), ApiError> {

@@ -16,7 +16,7 @@ fn frame(index: u64, payload: Vec<u8>) -> Frame {
         header: FrameHeader {
             kind: EntryKind::Command,
             payload_len: payload.len() as u32,
-            payload_crc: crc32c::crc32c(&payload),
+            payload_crc: timberline_record::crc32c(&payload),
             term: 3,
             index,
             base_offset: 17,

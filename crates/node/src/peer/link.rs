@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::{select_all, try_join_all};
-use rand::Rng;
+use rand::RngExt;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, peer_answer::Answer};
 use timberline_proto::pieces::{self, Incoming};

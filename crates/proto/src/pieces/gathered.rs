@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use crc_fast::{CrcAlgorithm, Digest};
 use prost::Message;
 use prost::encoding::encode_varint;
 
@@ -16,7 +17,7 @@ pub struct Gathered {
     pub(crate) ready: VecDeque<Bytes>,
     pub(crate) small: BytesMut,
     /// The running checksum during [`Gathered::checksum_of`].
-    checksum: Option<u32>,
+    checksum: Option<Digest>,
 }
 
 impl Gathered {
@@ -28,16 +29,16 @@ impl Gathered {
 
     /// CRC-32C of what `gather` adds, without the contents of a [`Gathered::field`].
     pub(super) fn checksum_of(&mut self, gather: impl FnOnce(&mut Gathered)) -> u32 {
-        self.checksum = Some(0);
+        self.checksum = Some(Digest::new(CrcAlgorithm::Crc32Iscsi));
         gather(self);
-        self.checksum.take().unwrap_or_default()
+        self.checksum.take().map_or(0, |sum| sum.finalize() as u32)
     }
 
     fn write(&mut self, write: impl FnOnce(&mut BytesMut)) {
         let from = self.small.len();
         write(&mut self.small);
         if let Some(checksum) = &mut self.checksum {
-            *checksum = crc32c::crc32c_append(*checksum, &self.small[from..]);
+            checksum.update(&self.small[from..]);
         }
     }
 

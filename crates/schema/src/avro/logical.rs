@@ -1,11 +1,10 @@
 //! The logical types that are shown as text: dates, timestamps and decimals.
 
-use chrono::{DateTime, Datelike};
 use num_bigint::BigInt;
 use serde_json::{Map, Value};
+use timberline_text::UnixTime;
 
-const SECOND_NS: i128 = 1_000_000_000;
-const DAY_NS: i128 = 86_400 * SECOND_NS;
+const DAY_NS: i128 = 86_400_000_000_000;
 /// Bounds the time of a conversion.
 const PRECISION_MAX: u64 = 1000;
 
@@ -56,21 +55,11 @@ impl Logical {
         let Logical::Time { unit_ns } = self else {
             return None;
         };
-        let ns = i128::from(count) * i128::from(unit_ns);
-        let time = DateTime::from_timestamp(ns.div_euclid(SECOND_NS).try_into().ok()?, 0)
-            .filter(|time| (0..=9999).contains(&time.year()))?;
-        if i128::from(unit_ns) == DAY_NS {
-            return Some(time.date_naive().to_string());
+        let time = UnixTime(i128::from(count) * i128::from(unit_ns));
+        match i128::from(unit_ns) {
+            DAY_NS => time.show_date(),
+            _ => time.show(9 - unit_ns.ilog10() as usize),
         }
-        let (fraction, digits) = (
-            ns.rem_euclid(SECOND_NS) / i128::from(unit_ns),
-            9 - unit_ns.ilog10() as usize,
-        );
-        Some(format!(
-            "{}T{}.{fraction:0digits$}Z",
-            time.date_naive(),
-            time.time()
-        ))
     }
 
     pub(super) fn parse_time(self, text: &str) -> Option<i64> {
@@ -78,17 +67,10 @@ impl Logical {
             return None;
         };
         let unit_ns = i128::from(unit_ns);
-        let time = match unit_ns {
-            DAY_NS => DateTime::parse_from_rfc3339(&format!("{text}T00:00:00Z")),
-            // PostgreSQL and Java also write offsets as +01 and +0100.
-            _ => DateTime::parse_from_rfc3339(text).or_else(|_| {
-                DateTime::parse_from_str(&text.replacen(' ', "T", 1), "%Y-%m-%dT%H:%M:%S%.f%#z")
-            }),
-        };
-        // The second format would also accept a year of two digits.
-        let time = time.ok().filter(|_| text.find('-') == Some(4))?;
-        let ns =
-            i128::from(time.timestamp()) * SECOND_NS + i128::from(time.timestamp_subsec_nanos());
+        let UnixTime(ns) = match unit_ns {
+            DAY_NS => UnixTime::parse_date(text),
+            _ => UnixTime::parse_zoned(text),
+        }?;
         i64::try_from(ns / unit_ns)
             .ok()
             .filter(|_| ns % unit_ns == 0)

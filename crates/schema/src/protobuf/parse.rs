@@ -90,7 +90,7 @@ fn add(
         .transpose()?;
     let text = printed
         .as_deref()
-        .unwrap_or(text.trim_start_matches('\u{feff}'));
+        .unwrap_or(timberline_text::without_bom(text));
     // The parser ends a comment only at a line feed.
     let text = &text.replace("\r\n", "\n").replace('\r', "\n");
     let mut file = protox_parse::parse(name, text).map_err(|error| {

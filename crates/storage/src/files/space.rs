@@ -60,7 +60,7 @@ impl Estimate {
 
     pub(crate) fn allocated(&self, bytes: u64) {
         let subtract = |free: u64| Some(free.saturating_sub(bytes));
-        let _ = (self.free).fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
+        let _ = (self.free).try_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
     }
 
     /// Limits the segment size for logs of these sizes. Retention frees only whole segments, so it

@@ -29,7 +29,7 @@ impl TrustedFrom {
     pub(crate) fn raise(&self, to: u64) -> bool {
         let raised = |pos| (pos & FROZEN == 0 && pos < to).then_some(to);
         self.0
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, raised)
+            .try_update(Ordering::AcqRel, Ordering::Acquire, raised)
             .is_ok()
     }
 }

@@ -142,7 +142,7 @@ fn change_members(store: &Store) -> Arc<RaftLog> {
         let mut header = FrameHeader {
             kind,
             payload_len: payload.len() as u32,
-            payload_crc: crc32c::crc32c(&payload[if is_data { 21 } else { 0 }..]),
+            payload_crc: timberline_record::crc32c(&payload[if is_data { 21 } else { 0 }..]),
             term,
             index: log.last_index() + 1,
             base_offset,

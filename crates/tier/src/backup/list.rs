@@ -2,6 +2,8 @@
 //!
 //! **Invariant.** A time never selects a point that a rollback had abandoned by then (INV-22).
 
+use timberline_text::show_time;
+
 use super::archive::Archive;
 use super::format::{PointId, PointStatus, STATUSES, Statuses};
 use crate::error::{Error, Result};
@@ -32,13 +34,6 @@ pub struct PointList {
     pub points: Vec<PointStatus>,
     /// Whether the cluster records the status of its points, as it does from feature level 10.
     pub has_status: bool,
-}
-
-fn show_time(unix_ms: i64) -> String {
-    /// The end of the year 9999.
-    const MS_MAX: i64 = 253_402_300_799_999;
-    let since_1970 = std::time::Duration::from_millis(unix_ms.clamp(0, MS_MAX).unsigned_abs());
-    humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + since_1970).to_string()
 }
 
 impl PointId {

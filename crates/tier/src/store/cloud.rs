@@ -70,9 +70,6 @@ impl Location {
         environment: Environment<'_>,
     ) -> Result<Backend, OpenError> {
         self.check_endpoint()?;
-        // The HTTP client uses the process-wide provider. Keep one that is installed.
-        #[allow(deprecated, reason = "ring, as in timberline-tls")]
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let values = Values::of(&self.credentials, environment)?;
         let backend = match kind {
             Kind::Azure => self.azure(bucket, &values, environment)?,
@@ -95,7 +92,7 @@ impl Location {
     }
 
     fn check_endpoint(&self) -> Result<(), OpenError> {
-        let is_url = reqwest::Url::parse(&self.endpoint).is_ok_and(|url| {
+        let is_url = url::Url::parse(&self.endpoint).is_ok_and(|url| {
             ["http", "https"].contains(&url.scheme())
                 && !url.authority().contains('@')
                 && url.query().is_none()
@@ -127,7 +124,7 @@ impl Location {
             return Ok(self.endpoint.clone());
         };
         let endpoint = format!("{scheme}://{bucket}.{}", host.trim_end_matches('/'));
-        match reqwest::Url::parse(&endpoint) {
+        match url::Url::parse(&endpoint) {
             Ok(_) => Ok(endpoint),
             Err(_) => Err(invalid(
                 "tier.virtual_hosted",

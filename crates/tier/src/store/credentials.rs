@@ -116,8 +116,7 @@ fn read_private(path: &Path) -> Result<String, OpenError> {
 fn parse(text: &str) -> Result<Vec<Assignment>, &'static str> {
     let (mut profiles, mut profile) = (BTreeMap::<_, Vec<_>>::new(), "default");
     let mut has_profiles = false;
-    for line in text
-        .trim_start_matches('\u{feff}')
+    for line in timberline_text::without_bom(text)
         .split(['\n', '\r'])
         .map(str::trim)
     {

@@ -23,10 +23,6 @@ pub(super) fn open(bucket: &str) -> Result<AmazonS3, BoxError> {
 }
 
 fn build(builder: AmazonS3Builder, metadata_disabled: &str) -> Result<AmazonS3, BoxError> {
-    // The HTTP client uses the process-wide crypto provider. Keep one that the application has
-    // installed.
-    #[allow(deprecated, reason = "ring, as in timberline-tls")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let store = builder.clone().build()?;
     let has = |key| builder.get_config_value(&key).is_some();
     if has(Key::AccessKeyId)

@@ -150,7 +150,10 @@ impl Folder {
 
     fn checksum(&self, name: &str, bytes: &[u8]) -> [u8; 4] {
         let name = format!("{}/{name}", self.partition);
-        crc32c::crc32c_append(crc32c::crc32c(name.as_bytes()), bytes).to_le_bytes()
+        let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
+        digest.update(name.as_bytes());
+        digest.update(bytes);
+        (digest.finalize() as u32).to_le_bytes()
     }
 
     pub(super) fn damaged(&self, name: &str, problem: &'static str) -> Error {

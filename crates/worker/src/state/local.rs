@@ -7,7 +7,10 @@
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 
-use redb::{Database, DatabaseError, ReadOnlyTable, StorageError, TableDefinition, TableError};
+use redb::{
+    Database, DatabaseError, ReadOnlyTable, ReadableDatabase, ReadableTable, StorageError,
+    TableDefinition, TableError,
+};
 
 use super::Put;
 use super::rows::{RowWriter, verified};
@@ -88,7 +91,6 @@ impl LocalStore {
             std::fs::create_dir_all(directory)?;
         }
         let database = Database::builder()
-            .create_with_file_format_v3(true)
             .set_cache_size(PAGE_CACHE_BYTES)
             .create(path)?;
         let mut local = LocalStore {
@@ -102,11 +104,11 @@ impl LocalStore {
 
     fn read_content(&mut self) -> Result<(), BoxError> {
         let transaction = self.database.begin_read()?;
-        let label = match transaction.open_table(LABEL) {
+        let labels = match transaction.open_table(LABEL) {
             Err(TableError::TableDoesNotExist(_)) => return Ok(()),
-            table => table?.get(())?.ok_or("it has no label")?,
+            table => table?,
         };
-        let (history, epoch, number) = label.value();
+        let (history, epoch, number) = labels.get(())?.ok_or("it has no label")?.value();
         let newest = FileId { epoch, number };
         self.content = Some((Label { history, newest }, transaction.open_table(ROWS)?));
         Ok(())
@@ -139,7 +141,7 @@ impl LocalStore {
         let (keys, unusable) = ((from, Bound::Unbounded), |cause| {
             unusable(&self.path, cause)
         });
-        for row in rows.range::<&[u8]>(keys).map_err(unusable)? {
+        for row in rows.range(keys).map_err(unusable)? {
             let (_, row) = row.map_err(unusable)?;
             let bytes = verified(row.value()).map_err(unusable)?;
             for entry in Entry::all(bytes)

@@ -16,7 +16,7 @@ type Result<T> = std::result::Result<T, StorageError>;
 /// Verifies a row's checksum and returns its entries.
 pub(super) fn verified(row: &[u8]) -> Result<&[u8]> {
     match row.split_last_chunk() {
-        Some((entries, crc)) if crc32c::crc32c(entries).to_le_bytes() == *crc => Ok(entries),
+        Some((entries, crc)) if crc_fast::crc32_iscsi(entries).to_le_bytes() == *crc => Ok(entries),
         _ => Err(StorageError::Corrupted(
             "a row fails its checksum".to_owned(),
         )),
@@ -129,7 +129,7 @@ impl<'t> RowWriter<'t> {
         let last = fitting.or_else(|| Entry::parse(&self.merged, 0));
         let last = last.ok_or_else(|| StorageError::Corrupted("a row is malformed".to_owned()))?;
         let (key, entries) = (last.key(&self.merged), &self.merged[..last.end]);
-        let row = [entries, &crc32c::crc32c(entries).to_le_bytes()].concat();
+        let row = [entries, &crc_fast::crc32_iscsi(entries).to_le_bytes()].concat();
         self.table.insert(key, &row[..])?;
         if let Some(open) = &mut self.open {
             open.is_overwritten |= open.key.as_deref() == Some(key);

@@ -15,7 +15,7 @@ use object_store::{
 };
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::{BoxError, Checkpoint, Commit, Database};
 

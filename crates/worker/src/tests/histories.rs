@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::world::{LARGE_CACHE_BYTES, NOW_MS, World, parse, record, text};
 use crate::output::{Ledger, Pending};

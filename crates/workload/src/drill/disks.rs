@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{CATCH_UP_TIMEOUT, CHECK_INTERVAL, DrillEvent, Harness, Round};
 use crate::error::{Error, Result};

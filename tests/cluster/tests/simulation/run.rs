@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
 use libtest_mimic::Failed;
-use mad_turmoil_rand::SeedableRng;
-use mad_turmoil_rand::rngs::StdRng;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 use tempfile::TempDir;
 use timberline_runtime::PastBug;
 use timberline_test_cluster::simulation;

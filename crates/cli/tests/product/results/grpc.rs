@@ -1,7 +1,7 @@
 //! Calls through `ProduceOnce` and the `Produce` stream, as a generated client makes them.
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use timberline_client::ApiError;
 use timberline_proto::v1::producer_service_client::ProducerServiceClient;

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rand::Rng;
+use rand::RngExt;
 use timberline_proto::error::Reason;
 use timberline_proto::v1;
 use timberline_proto::v1::join_request::Kind as RequestKind;

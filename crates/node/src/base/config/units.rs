@@ -17,15 +17,6 @@ const SIZE_UNITS: &[(&str, u64)] = &[
     ("", 1),
 ];
 
-const SPAN_UNITS: &[(&str, u64)] = &[
-    ("ms", 1),
-    ("s", 1_000),
-    ("m", 60_000),
-    ("min", 60_000),
-    ("h", 3_600_000),
-    ("d", 86_400_000),
-];
-
 /// A number of bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ByteSize(pub u64);
@@ -52,9 +43,9 @@ impl Span {
     }
 }
 
-/// Parses a number with a unit, such as `"250ms"`, into base units. Rejects fractions, because
-/// sizes must be exact.
-fn parse_with(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, String> {
+/// Parses a number with a unit into bytes. Rejects fractions, because sizes must be exact.
+fn parse_size(text: &str) -> Result<u64, String> {
+    let example = "\"64MiB\"";
     let text = text.trim();
     let split = text
         .find(|c: char| !c.is_ascii_digit() && c != '_')
@@ -65,8 +56,8 @@ fn parse_with(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, S
         .replace('_', "")
         .parse()
         .map_err(|_| format!("`{text}` is not a whole number with a unit such as {example}"))?;
-    let Some((_, factor)) = units.iter().find(|(name, _)| *name == unit) else {
-        let names: Vec<&str> = units
+    let Some((_, factor)) = SIZE_UNITS.iter().find(|(name, _)| *name == unit) else {
+        let names: Vec<&str> = SIZE_UNITS
             .iter()
             .map(|(name, _)| *name)
             .filter(|name| !name.is_empty())
@@ -84,14 +75,17 @@ fn parse_with(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, S
 impl FromStr for ByteSize {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        parse_with(text, SIZE_UNITS, "\"64MiB\"").map(ByteSize)
+        parse_size(text).map(ByteSize)
     }
 }
 
 impl FromStr for Span {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        parse_with(text, SPAN_UNITS, "\"250ms\"").map(Span)
+        let duration = timberline_text::parse_duration(text)?;
+        let ms = u64::try_from(duration.as_millis()).ok().map(Span);
+        ms.filter(|ms| ms.duration() == duration)
+            .ok_or_else(|| format!("`{text}` is not a whole number of milliseconds"))
     }
 }
 

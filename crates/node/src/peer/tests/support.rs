@@ -85,7 +85,7 @@ pub(super) fn append(group: u64, commit: u64, bytes: usize) -> Envelope {
     let header = FrameHeader {
         kind: EntryKind::Command,
         payload_len: bytes as u32,
-        payload_crc: crc32c::crc32c(&payload),
+        payload_crc: timberline_record::crc32c(&payload),
         term: 1,
         index: commit + 1,
         base_offset: 0,

@@ -168,12 +168,12 @@ impl Noted {
         let produce = SpanBuilder::from_name("produce")
             .with_kind(SpanKind::Server)
             .with_start_time(self.arrived)
-            .with_attributes(attributes)
-            .with_status(status);
+            .with_attributes(attributes);
         let produce = self.tracer.build_with_context(produce, &self.parent);
         let within = self.parent.with_span(produce);
         self.child("append", self.taken, self.appended.unwrap_or(now), &within);
         self.child("commit", self.appended, now, &within);
+        within.span().set_status(status);
         within.span().end_with_timestamp(now);
     }
 

@@ -149,7 +149,7 @@ fn direct_reads_are_used_where_the_file_system_has_them() {
 
 #[test]
 fn direct_and_cached_writes_see_each_other() {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     let dir = tempfile::tempdir().unwrap();
     let file = RealDisk::new()
         .open(&dir.path().join("f"), OpenMode::CreateNew)

@@ -80,7 +80,7 @@ async fn degrade(
     set: fn(&mut Condition, bool),
 ) {
     while context.has(fault) && wait(0..=4000).await {
-        for host in hosts.choose_multiple(&mut rand::rng(), rand::random_range(1..=hosts.len())) {
+        for host in hosts.sample(&mut rand::rng(), rand::random_range(1..=hosts.len())) {
             change(*host, |condition| set(condition, true));
             tracing::info!(%host, ?fault, "fault");
         }

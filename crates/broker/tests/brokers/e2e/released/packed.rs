@@ -131,7 +131,7 @@ pub(super) fn unpack(packed: &[u8], dir: &Path) {
             let mut header = FrameHeader {
                 kind: KINDS[entry[0] as usize],
                 payload_len: len,
-                payload_crc: crc32c::crc32c(payload),
+                payload_crc: timberline_record::crc32c(payload),
                 term: u64::from_le_bytes(number(entry, 5)),
                 index,
                 base_offset: 0,

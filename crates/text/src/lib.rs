@@ -1,0 +1,15 @@
+//! Durations, times and text as users write them, in flags, configuration files and requests.
+//!
+//! `docs/reference/command-line.md` describes the grammar.
+#![forbid(unsafe_code)]
+
+mod duration;
+mod time;
+
+pub use duration::{parse_duration, parse_iso_duration, show_duration};
+pub use time::{UNIX_SECONDS, UnixTime, show_time};
+
+/// Removes the byte-order mark that some editors write at the beginning of a file.
+pub fn without_bom(text: &str) -> &str {
+    text.trim_start_matches('\u{feff}')
+}
