@@ -1,14 +1,52 @@
 //! Compares the local store with a map, using batches and values of varying size and range
-//! deletions.
+//! deletions, and opens the files of release 0.1.5.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::path::Path;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::snapshot::FileId;
 use crate::state::{Label, LocalStore};
+
+/// Local stores that release 0.1.5 wrote with redb 2.6.4: after it closed the file, and while the
+/// file was open, as a kill leaves it. Each maps `key 0000` to `value 0`, and so on up to 999.
+pub(super) const REDB_2_FILES: [&[u8]; 2] = [
+    include_bytes!("../../tests/fixtures/local-redb2-closed.gz"),
+    include_bytes!("../../tests/fixtures/local-redb2-killed.gz"),
+];
+
+pub(super) fn unpack(fixture: &[u8], path: &Path) {
+    let mut file = std::fs::File::create(path).unwrap();
+    std::io::copy(&mut flate2::read::GzDecoder::new(fixture), &mut file).unwrap();
+}
+
+#[test]
+fn a_file_of_redb_2_opens_whole_and_accepts_writes() {
+    let label = |number| Label {
+        history: 7,
+        newest: FileId { epoch: 3, number },
+    };
+    for fixture in REDB_2_FILES {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("store");
+        unpack(fixture, &path);
+        let mut local = LocalStore::open(&path).unwrap();
+        assert_eq!(local.label(), Some(label(2)));
+        let added = local.write(label(3), |put| put(b"key 1000", Some(b"value 1000")));
+        added.unwrap();
+        drop(local);
+
+        let local = LocalStore::open(&path).unwrap();
+        assert_eq!(local.label(), Some(label(3)));
+        for number in 0..=1000 {
+            let value = local.get(format!("key {number:04}").as_bytes(), <[u8]>::to_vec);
+            assert_eq!(value.unwrap(), Some(format!("value {number}").into()));
+        }
+    }
+}
 
 #[test]
 fn local_store_matches_a_map() {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use object_store::ObjectStoreExt;
 use object_store::path::Path;
 
+use super::local::{REDB_2_FILES, unpack};
 use super::world::{LARGE_CACHE_BYTES, NOW_MS, World, parse, record, text};
 use crate::task::Task;
 use crate::{BoxError, Error, Job, Keyed, Metrics, Result, SnapshotStore, State, Windows};
@@ -199,6 +200,16 @@ fn local_store_corruption_is_detected_and_does_not_affect_results() {
         "{error}"
     );
     assert_eq!(next_row(&world, 0), "k0000=2");
+}
+
+#[test]
+fn a_file_of_redb_2_with_other_state_is_rebuilt_from_the_snapshot() {
+    for fixture in REDB_2_FILES {
+        let world = world_with(1);
+        unpack(fixture, &world.local(0));
+        assert_eq!(next_row(&world, 0), "k0000=2");
+        assert_ne!(world.recorder.read().restored_bytes, 0);
+    }
 }
 
 #[test]
