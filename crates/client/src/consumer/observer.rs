@@ -59,10 +59,6 @@ pub trait ConsumerObserver: Send + Sync {
 #[derive(Clone, Default)]
 pub(crate) struct OptionalObserver(pub(crate) Option<Arc<dyn ConsumerObserver>>);
 
-// `ConsumerOptions` was released with these traits.
-impl std::panic::RefUnwindSafe for OptionalObserver {}
-impl std::panic::UnwindSafe for OptionalObserver {}
-
 impl OptionalObserver {
     pub(crate) fn notify(&self, event: impl FnOnce(&dyn ConsumerObserver)) {
         if let Some(observer) = &self.0 {

@@ -13,7 +13,6 @@ mod group;
 mod leaderless;
 mod leaders;
 mod producer;
-mod released_types;
 mod stale_metadata;
 
 use std::time::Duration;

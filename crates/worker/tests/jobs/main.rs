@@ -3,5 +3,4 @@
 
 mod examples;
 mod harness;
-mod released_types;
 mod workers;
