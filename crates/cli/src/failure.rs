@@ -107,7 +107,9 @@ pub(crate) const NOT_BUILT: &str = "NOT_BUILT";
 /// An error's cause in a few words, without advice.
 pub(crate) fn cause_of(error: &ClientError) -> String {
     match error {
-        ClientError::Transport { address, message } => format!("cannot reach {address}: {message}"),
+        ClientError::Transport {
+            address, message, ..
+        } => format!("cannot reach {address}: {message}"),
         ClientError::Api(error) => error.message.clone(),
         _ => error.to_string(),
     }
@@ -259,9 +261,13 @@ impl From<ClientError> for Failure {
                 }
                 failure
             }
-            ClientError::Transport { address, message } => {
+            ClientError::Transport {
+                address,
+                message,
+                causes,
+            } => {
                 let failure = Failure::failed(format!("cannot reach {address}: {message}"));
-                match error.transport_causes().iter().min() {
+                match causes.iter().min() {
                     Some(TransportCause::WrongListener) => failure.reason(WRONG_PORT),
                     Some(TransportCause::TlsRequired) => failure.next(USE_TLS).reason(TLS_REFUSED),
                     Some(TransportCause::TlsFailed) => failure.reason(TLS_REFUSED),
@@ -354,6 +360,7 @@ mod tests {
         let transport = ClientError::Transport {
             address: "a".to_owned(),
             message: "refused".to_owned(),
+            causes: vec![TransportCause::Unreachable],
         };
         let failure = Failure::from(transport);
         assert_eq!(

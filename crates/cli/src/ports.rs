@@ -4,7 +4,8 @@ use std::io::{Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-use timberline_client::{ClientTls, TLS_ONLY};
+use timberline_client::ClientTls;
+use timberline_tls::TLS_ONLY;
 
 use crate::failure::{Failure, TLS_REFUSED, USE_TLS, WRONG_PORT};
 

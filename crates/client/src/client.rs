@@ -16,7 +16,7 @@ use timberline_proto::v1;
 
 use crate::backoff::Backoff;
 use crate::connection::Connection;
-use crate::error::{Error, NOT_A_CLIENT_LISTENER, Result, TransportCause};
+use crate::error::{Error, Result, TransportCause};
 use crate::ids::{by_name, unknown_partition};
 use crate::metadata::{MetadataCache, TopicView};
 use crate::options::{ClientOptions, Isolation};
@@ -91,11 +91,10 @@ impl Client {
             };
             let pause = backoff.next_delay();
             // Retrying cannot fix a wrong listener or a TLS failure.
-            let is_misconfigured = error
-                .transport_causes()
-                .iter()
-                .max()
-                .is_some_and(|cause| *cause < TransportCause::Unreachable);
+            let is_misconfigured = matches!(
+                &error,
+                Error::Transport { causes, .. } if !causes.contains(&TransportCause::Unreachable)
+            );
             let is_unclustered =
                 !options.awaits_cluster && error.reason() == Some(Reason::NoCluster);
             if !error.is_retriable()
@@ -319,10 +318,11 @@ impl Client {
             .map_err(|_| timed_out("GetMetadata", timeout))?;
         let response = response.map_err(|status| match status.code() {
             // Every client listener implements this RPC, so this address is not one.
-            tonic::Code::Unimplemented => Error::Transport {
-                address: connection.address().to_owned(),
-                message: NOT_A_CLIENT_LISTENER.to_owned(),
-            },
+            tonic::Code::Unimplemented => Error::transport(
+                connection.address(),
+                TransportCause::WrongListener,
+                "this listener does not serve clients; is it the address of listen.grpc?",
+            ),
             _ => Error::from_status(connection.address(), &status),
         })?;
         self.inner.cache.update(response.into_inner());
@@ -476,7 +476,7 @@ impl Client {
             };
             addresses.sort_by_cached_key(recently_failed);
         }
-        let mut failures = Vec::new();
+        let (mut failures, mut all_causes) = (Vec::new(), Vec::new());
         let mut left = addresses.iter();
         let open = |address: &String| {
             let (address, options) = (address.clone(), &self.inner.options);
@@ -506,9 +506,15 @@ impl Client {
                     *control = Some(connection.clone());
                     return Ok(connection);
                 }
-                Some((address, Err(Error::Transport { message, .. }))) => {
+                Some((
+                    address,
+                    Err(Error::Transport {
+                        message, causes, ..
+                    }),
+                )) => {
                     self.mark_failed(&address);
                     failures.push(message);
+                    all_causes.extend(causes);
                 }
                 Some((_, Err(error))) => return Err(error),
                 None => {}
@@ -522,6 +528,7 @@ impl Client {
         Err(Error::Transport {
             address: addresses.join(", "),
             message: failures.join("; "),
+            causes: all_causes,
         })
     }
 }

@@ -31,12 +31,12 @@ use timberline_proto::v1::standby_service_client::StandbyServiceClient;
 use timberline_proto::v1::tier_service_client::TierServiceClient;
 use timberline_proto::v1::transaction_service_client::TransactionServiceClient;
 use timberline_proto::{pieces, v1};
-use timberline_tls::{Outgoing, dial};
+use timberline_tls::{HandshakeError, Outgoing, dial};
 use tokio::task::JoinSet;
 use tokio_stream::Stream;
 use tonic::body::Body;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, TransportCause};
 use crate::keepalive::{self, CountingSocket, KeepaliveTimer, ProgressMonitor, Traffic};
 use crate::login::Login;
 use crate::login::tokens::{Token, Tokens, Verdict};
@@ -74,10 +74,7 @@ pub(crate) struct Connection {
 impl Connection {
     /// Connects to HOST:PORT.
     pub(crate) async fn open(address: &str, options: &ClientOptions) -> Result<Connection> {
-        let failed = |message: String| Error::Transport {
-            address: address.to_owned(),
-            message,
-        };
+        let failed = |message: String| Error::unreachable(address, message);
         let origin: http::Uri = format!("http://{address}")
             .parse()
             .map_err(|error| failed(format!("the address is not HOST:PORT: {error}")))?;
@@ -92,7 +89,12 @@ impl Connection {
                 None => Outgoing::Plain(socket),
                 Some(tls) => {
                     let handshake = tls.shake_hands(address, socket).await;
-                    handshake.map_err(|e| failed(e.to_string()))?
+                    handshake.map_err(|error| match HandshakeError::of(&error) {
+                        Some(_) => {
+                            Error::transport(address, TransportCause::TlsFailed, error.to_string())
+                        }
+                        None => failed(error.to_string()),
+                    })?
                 }
             };
             let mut builder = http2::Builder::new(TokioExecutor::new());
@@ -107,7 +109,10 @@ impl Connection {
             let socket = RejectionDetector::new(socket);
             let rejection = socket.rejection();
             let handshake = builder.handshake(TokioIo::new(socket)).await;
-            let (requests, connection) = handshake.map_err(|e| failed(e.to_string()))?;
+            let (requests, connection) = handshake.map_err(|error| match rejection.get() {
+                Some(rejected) => rejected.to_error(address),
+                None => failed(error.to_string()),
+            })?;
             Ok::<_, Error>((requests, connection, traffic, rejection))
         };
         let (requests, connection, traffic, rejection) =
@@ -315,8 +320,11 @@ impl tower_service::Service<http::Request<Body>> for Connection {
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        let ready = self.requests.poll_ready(cx);
-        ready.map_err(|error| self.rejection.or(error))
+        match self.requests.poll_ready(cx) {
+            // The generated clients reduce this error to text, so `call` reports a rejection.
+            Poll::Ready(Err(_)) if self.rejection.get().is_some() => Poll::Ready(Ok(())),
+            ready => ready.map_err(Into::into),
+        }
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use timberline_proto::error::{ApiError, Reason};
-use timberline_tls::TLS_FAILED;
+
+use crate::rejection::Rejected;
 
 mod handler;
 
@@ -32,6 +33,8 @@ pub enum Error {
         address: String,
         /// The underlying transport error.
         message: String,
+        /// Why the connection failed, for each address that was tried.
+        causes: Vec<TransportCause>,
     },
 
     /// The request timed out and may be retried. A requested change may or may not have been
@@ -275,10 +278,6 @@ pub enum Error {
     },
 }
 
-/// Error message for an address that is not a client listener.
-pub(crate) const NOT_A_CLIENT_LISTENER: &str =
-    "this listener does not serve clients; is it the address of listen.grpc?";
-
 /// Why a connection has failed, from the most specific cause to the least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
@@ -294,25 +293,20 @@ pub enum TransportCause {
 }
 
 impl Error {
-    /// The causes of an [`Error::Transport`], which may concern several addresses. Empty for other errors.
-    pub fn transport_causes(&self) -> Vec<TransportCause> {
-        // The released variant cannot gain a field, so its message is built from these constants.
-        let cause = |part: &str| match part {
-            _ if part.contains(timberline_tls::TLS_ONLY) => TransportCause::TlsRequired,
-            _ if part.contains(TLS_FAILED) => TransportCause::TlsFailed,
-            _ => TransportCause::Unreachable,
-        };
-        let Error::Transport { message, .. } = self else {
-            return Vec::new();
-        };
-        let others = message
-            .split(NOT_A_CLIENT_LISTENER)
-            .flat_map(|rest| rest.split("; "))
-            .filter(|part| !part.is_empty());
-        let wrong_listeners = message
-            .matches(NOT_A_CLIENT_LISTENER)
-            .map(|_| TransportCause::WrongListener);
-        wrong_listeners.chain(others.map(cause)).collect()
+    pub(crate) fn transport(
+        address: &str,
+        cause: TransportCause,
+        message: impl Into<String>,
+    ) -> Error {
+        Error::Transport {
+            address: address.to_owned(),
+            message: message.into(),
+            causes: vec![cause],
+        }
+    }
+
+    pub(crate) fn unreachable(address: &str, message: impl Into<String>) -> Error {
+        Error::transport(address, TransportCause::Unreachable, message)
     }
 
     /// The broker's reason, if the broker gave one.
@@ -375,6 +369,10 @@ impl Error {
                 | tonic::Code::Internal
         );
         if error.reason.is_none() && transport {
+            // The peer's rejection is more informative than the resulting local error.
+            if let Some(rejected) = Rejected::find(status) {
+                return rejected.to_error(address);
+            }
             let mut message = status.message().to_owned();
             let mut source = std::error::Error::source(status);
             while let Some(error) = source {
@@ -384,14 +382,7 @@ impl Error {
                 }
                 source = error.source();
             }
-            // The peer's TLS rejection is more informative than the resulting local error.
-            if let Some(at) = message.find(TLS_FAILED) {
-                message.drain(..at);
-            }
-            return Error::Transport {
-                address: address.to_owned(),
-                message,
-            };
+            return Error::unreachable(address, message);
         }
         error.into()
     }

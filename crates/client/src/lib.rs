@@ -76,7 +76,7 @@ pub use timberline_proto::causes::Cause as ErrorCause;
 pub use timberline_proto::error::{ApiError, Reason};
 pub use timberline_proto::internal_topics::is_internal as is_internal_topic;
 pub use timberline_record::{NoTraceParent, TraceParent};
-pub use timberline_tls::{ClientTls, Error as TlsError, TLS_FAILED, TLS_ONLY};
+pub use timberline_tls::{ClientTls, Error as TlsError};
 pub use transaction::{Transaction, TransactionOptions, TransactionalProducer};
 
 /// Checks that the code in the project's README compiles.

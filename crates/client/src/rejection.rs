@@ -9,28 +9,54 @@ use std::task::{Context, Poll, ready};
 use timberline_tls::{HandshakeError, Outgoing, TLS_ONLY, asks_for_tls};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::error::{BoxError, Error, TransportCause};
+
 /// Number of bytes of the peer's response to inspect after a failed write.
 const RESPONSE_BYTES: usize = 512;
 
-/// The peer's reason for rejecting the connection, once known.
+/// The peer's reason for rejecting a connection.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct Rejected {
+    cause: TransportCause,
+    message: String,
+}
+
+impl Rejected {
+    /// Searches an error and its sources.
+    pub(crate) fn find<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a Rejected> {
+        std::iter::successors(Some(error), |error| error.source())
+            .find_map(|error| error.downcast_ref())
+    }
+
+    pub(crate) fn to_error(&self, address: &str) -> Error {
+        Error::transport(address, self.cause, &self.message)
+    }
+}
+
+/// Holds the connection's rejection, once it is known.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Rejection(Arc<OnceLock<String>>);
+pub(crate) struct Rejection(Arc<OnceLock<Rejected>>);
 
 impl Rejection {
+    pub(crate) fn get(&self) -> Option<&Rejected> {
+        self.0.get()
+    }
+
     /// Returns the rejection if there is one, otherwise `error`.
-    pub(crate) fn or(
-        &self,
-        error: hyper::Error,
-    ) -> Box<dyn std::error::Error + Send + Sync + 'static> {
-        match self.0.get() {
-            Some(reason) => reason.as_str().into(),
+    pub(crate) fn or(&self, error: hyper::Error) -> BoxError {
+        match self.get() {
+            Some(rejected) => Box::new(rejected.clone()),
             None => Box::new(error),
         }
     }
 
-    fn record(&self, reason: &str) -> io::Error {
-        let _ = self.0.set(reason.to_owned());
-        io::Error::new(io::ErrorKind::InvalidData, reason.to_owned())
+    fn record(&self, cause: TransportCause, message: &str) -> io::Error {
+        let _ = self.0.set(Rejected {
+            cause,
+            message: message.to_owned(),
+        });
+        io::Error::new(io::ErrorKind::InvalidData, message)
     }
 }
 
@@ -64,7 +90,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RejectionDetector<S> {
         let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
         if let Err(error) = read {
             return Poll::Ready(Err(match HandshakeError::of(&error).is_some() {
-                true => self.rejection.record(&error.to_string()),
+                true => self
+                    .rejection
+                    .record(TransportCause::TlsFailed, &error.to_string()),
                 false => error,
             }));
         }
@@ -72,7 +100,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RejectionDetector<S> {
         if self.is_new && !received.is_empty() {
             self.is_new = false;
             if matches!(self.stream, Outgoing::Plain(_)) && asks_for_tls(received) {
-                return Poll::Ready(Err(self.rejection.record(TLS_ONLY)));
+                return Poll::Ready(Err(self
+                    .rejection
+                    .record(TransportCause::TlsRequired, TLS_ONLY)));
             }
         }
         Poll::Ready(Ok(()))

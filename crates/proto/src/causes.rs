@@ -1,11 +1,10 @@
 //! Causes on which a receiver acts. Each has a field or an error detail.
 //!
-//! Older brokers, and the restore points that they have recorded, state these causes only in words. This
-//! is the only place that reads such words. Older brokers read ours, so keep writing them.
+//! Stored restore points may state the causes of their damage only in words. This is the only place
+//! that reads such words.
 
 use crate::error::ApiError;
 use crate::internal::PointDamage;
-use crate::v1::QueuePartition;
 
 /// Begins the description of a point's damage if it affects several logs.
 const SEVERAL_LOGS: &str = "several partitions, among them ";
@@ -25,12 +24,12 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// The key of the detail, and the words of older brokers.
-    fn encoding(self) -> (&'static str, Option<&'static str>) {
+    /// The key of the detail.
+    fn key(self) -> &'static str {
         match self {
-            Cause::ReadError => ("read_error", Some("(input/output error)")),
-            Cause::RegistryDisabled => ("registry_disabled", Some("`timberline registry enable")),
-            Cause::ConflictingOptions => ("conflicting_options", None),
+            Cause::ReadError => "read_error",
+            Cause::RegistryDisabled => "registry_disabled",
+            Cause::ConflictingOptions => "conflicting_options",
         }
     }
 }
@@ -39,20 +38,12 @@ impl ApiError {
     /// Adds a cause to the details.
     #[must_use]
     pub fn with_cause(self, cause: Cause) -> ApiError {
-        self.with(cause.encoding().0, true)
+        self.with(cause.key(), true)
     }
 
     /// Whether the error has this cause.
     pub fn has_cause(&self, cause: Cause) -> bool {
-        let (key, words) = cause.encoding();
-        self.metadata.contains_key(key) || words.is_some_and(|words| self.message.contains(words))
-    }
-}
-
-impl QueuePartition {
-    /// Whether the partition's problem is only that dead letters cannot be copied.
-    pub fn has_copy_problem(&self) -> bool {
-        self.copy_failed || self.problem.starts_with(COPY_PROBLEM)
+        self.metadata.contains_key(cause.key())
     }
 }
 
@@ -94,20 +85,15 @@ mod tests {
     use crate::error::Reason;
 
     #[test]
-    fn an_error_has_its_cause_in_any_words_and_in_the_words_of_older_brokers() {
-        for (cause, older) in [
-            (
-                Cause::ReadError,
-                "offsets 3..9 are damaged: a.seg at 64: the disk cannot read it (input/output error)",
-            ),
-            (
-                Cause::RegistryDisabled,
-                "the schema registry is not enabled; see `timberline registry enable`",
-            ),
+    fn a_cause_is_sent_as_a_detail() {
+        for cause in [
+            Cause::ReadError,
+            Cause::RegistryDisabled,
+            Cause::ConflictingOptions,
         ] {
-            let error = |message: &str| ApiError::new(Reason::Internal, message);
-            assert!(error(older).has_cause(cause) && !error("other").has_cause(cause));
-            let sent = error("other").with_cause(cause);
+            let error = ApiError::new(Reason::Internal, "failed");
+            assert!(!error.has_cause(cause));
+            let sent = error.with_cause(cause);
             assert!(ApiError::from_item(&sent.to_item()).has_cause(cause));
             assert!(ApiError::from_status(&sent.to_status()).has_cause(cause));
         }
@@ -128,22 +114,6 @@ mod tests {
                 [damage.is_corruption(), damage.affects_several_logs()],
                 [expected; 2]
             );
-        }
-    }
-
-    #[test]
-    fn a_copy_problem_is_told_from_a_read_problem() {
-        for (problem, copy_failed, expected) in [
-            ("cannot copy dead letters: denied", false, true),
-            ("other", true, true),
-            ("other", false, false),
-        ] {
-            let partition = QueuePartition {
-                problem: problem.to_owned(),
-                copy_failed,
-                ..QueuePartition::default()
-            };
-            assert_eq!(partition.has_copy_problem(), expected);
         }
     }
 }

@@ -199,7 +199,7 @@ async fn check_readable(call: &Call<'_>, queue: &str, topic: &str) -> Result<()>
     let partitions = partitions_of(call, queue).await?;
     let unreadable = partitions
         .iter()
-        .find(|at| at.topic == topic && !at.problem.is_empty() && !at.has_copy_problem());
+        .find(|at| at.topic == topic && !at.problem.is_empty() && !at.copy_failed);
     match unreadable {
         Some(at) => Err(Reply::error(
             50301,

@@ -155,7 +155,7 @@ impl ClusterHealth {
         };
         let broker = cluster.brokers.iter().find(|at| at.broker_id == id);
         let address = broker.map(|at| at.address.clone()).unwrap_or_default();
-        Err(Error::Transport { address, message })
+        Err(Error::unreachable(&address, message))
     }
 }
 

@@ -43,10 +43,7 @@ pub(crate) async fn run(
 ) {
     tokio::time::sleep(pause).await;
     let ended = match run_stream(&client, &options, &address, id, &events).await {
-        Ok(()) => Error::Transport {
-            address: address.to_string(),
-            message: "the broker ended the stream".to_owned(),
-        },
+        Ok(()) => Error::unreachable(&address, "the broker ended the stream"),
         Err(error) => error,
     };
     // The driver may already have stopped.
@@ -88,10 +85,10 @@ async fn run_stream(
             .and_then(|message| message.kind)
         {
             Some(ResponseKind::Hello(_)) => Ok(incoming),
-            Some(ResponseKind::GoAway(reason)) => Err(Error::Transport {
-                address: address.to_owned(),
-                message: format!("the broker is not accepting consumers: {}", reason.reason),
-            }),
+            Some(ResponseKind::GoAway(reason)) => Err(Error::unreachable(
+                address,
+                format!("the broker is not accepting consumers: {}", reason.reason),
+            )),
             _ => Err(Error::Protocol {
                 message: "the first message of a fetch stream was not a hello".to_owned(),
             }),

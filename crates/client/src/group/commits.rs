@@ -364,10 +364,7 @@ mod tests {
         let mut first = test.call(&[(0, 5), (1, 7)]);
         assert_eq!(test.request().len(), 2);
         let mut second = test.call(&[(0, 6)]);
-        let lost = Error::Transport {
-            address: "here".to_owned(),
-            message: "gone".to_owned(),
-        };
+        let lost = Error::unreachable("here", "gone");
         test.commits.on_failure(test.now, &lost);
         assert!(test.request().is_empty());
         test.now = test.commits.next_wake(true).unwrap();

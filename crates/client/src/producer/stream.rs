@@ -64,10 +64,7 @@ pub(crate) async fn run(
         async { events.send(event).await.is_ok() }
     };
     let ended = match run_stream(&client, &address, &notify).await {
-        Ok(()) => Error::Transport {
-            address: address.to_string(),
-            message: "the broker ended the stream".to_owned(),
-        },
+        Ok(()) => Error::unreachable(&address, "the broker ended the stream"),
         Err(error) => error,
     };
     notify(EventKind::Ended(ended)).await;
@@ -98,10 +95,10 @@ async fn run_stream<F: Future<Output = bool>>(
             .and_then(|message| message.kind)
         {
             Some(ResponseKind::Hello(response)) => Ok((incoming, response)),
-            Some(ResponseKind::GoAway(reason)) => Err(Error::Transport {
-                address: address.to_owned(),
-                message: format!("the broker is not accepting producers: {}", reason.reason),
-            }),
+            Some(ResponseKind::GoAway(reason)) => Err(Error::unreachable(
+                address,
+                format!("the broker is not accepting producers: {}", reason.reason),
+            )),
             _ => Err(Error::Protocol {
                 message: "the first message of a produce stream was not a hello".to_owned(),
             }),

@@ -191,10 +191,10 @@ impl Stream {
     async fn response(&mut self) -> Result<v1::ConsumeResponse> {
         match self.responses.message().await {
             Ok(Some(response)) => Ok(response),
-            Ok(None) => Err(Error::Transport {
-                address: self.address.to_string(),
-                message: "the broker ended the stream".to_owned(),
-            }),
+            Ok(None) => Err(Error::unreachable(
+                &self.address,
+                "the broker ended the stream",
+            )),
             Err(status) => Err(Error::from_status(&self.address, &status)),
         }
     }

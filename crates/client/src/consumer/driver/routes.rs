@@ -94,10 +94,10 @@ impl Driver {
             }
             StreamEvent::Message(ResponseKind::GoAway(reason)) => {
                 tracing::info!(reason = reason.reason, "broker is draining");
-                let error = Error::Transport {
-                    address: self.routes[id.route].address.to_string(),
-                    message: format!("the broker is closing the stream: {}", reason.reason),
-                };
+                let error = Error::unreachable(
+                    &self.routes[id.route].address,
+                    format!("the broker is closing the stream: {}", reason.reason),
+                );
                 self.on_ended(id.route, error);
             }
             StreamEvent::Message(ResponseKind::Hello(_)) => {}

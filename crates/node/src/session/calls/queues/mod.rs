@@ -365,11 +365,7 @@ pub(super) async fn describe(
         .is_none_or(may_see)
     {
         // The cause names the dead-letter topic.
-        for partition in queue
-            .partitions
-            .iter_mut()
-            .filter(|at| at.has_copy_problem())
-        {
+        for partition in queue.partitions.iter_mut().filter(|at| at.copy_failed) {
             partition.problem = COPY_PROBLEM.to_owned();
         }
     } else if !request.no_lag && config.settings.dead_letter_topic.is_some() {
