@@ -384,6 +384,10 @@ impl Error {
             }
             return Error::unreachable(address, message);
         }
+        if error.reason.is_none() && status.code() == tonic::Code::Unimplemented {
+            let message = format!("the broker at {address} is of a version that lacks this call");
+            return ApiError::new(Reason::NotSupported, message).into();
+        }
         error.into()
     }
 }
@@ -457,5 +461,18 @@ fn outcome(unknown: bool) -> &'static str {
         "the outcome is unknown, the record may or may not have been written"
     } else {
         "the record was not written"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_that_the_broker_lacks_is_not_supported() {
+        let error = Error::from_status("a:1", &tonic::Status::unimplemented(""));
+        assert_eq!(error.reason(), Some(Reason::NotSupported));
+        assert!(!error.is_retriable());
+        assert!(error.to_string().contains("upgrade all brokers"), "{error}");
     }
 }

@@ -364,7 +364,7 @@ pub struct ConsumerOptions {
     /// Maximum decompressed size of a batch in bytes. Default 128 MiB.
     pub max_decompressed_bytes: usize,
     /// Also return the records that a topic's `delivery.delay.ms` still withholds, for tools that
-    /// inspect or compare logs. Older brokers ignore this option. Default false.
+    /// inspect or compare logs. Default false.
     pub include_withheld: bool,
     pub(crate) observer: OptionalObserver,
 }

@@ -91,7 +91,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::InvalidOption`]; `INVALID_ARGUMENT` if the timeout is too long;
-    /// `UNSUPPORTED_VERSION` if a broker is too old; `PERMISSION_DENIED`; or the request fails.
+    /// `PERMISSION_DENIED`, or the request fails.
     pub async fn transactional_producer(
         &self,
         id: impl Into<String>,

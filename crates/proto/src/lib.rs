@@ -1,6 +1,6 @@
 //! Code generated from `/proto` by `generate`, message encoding (`codec`, `pieces`) and what
 //! brokers and clients share: error reasons (`error`), feature `levels`, `internal_topics`, the
-//! definition of `health`, and the `procedures` that either side may run.
+//! definition of `health`, and the `procedures` that consist of other calls.
 //!
 //! It holds no broker state and opens no connection. `storage` and `consensus` do not use it, which keeps the disk
 //! and replication formats independent of the API.

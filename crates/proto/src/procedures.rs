@@ -1,6 +1,6 @@
 //! Calls that consist of other calls, so that every interface shares their rules (ADR 0071).
 //!
-//! A broker runs them in the caller's session. The client runs them itself if its broker is too old.
+//! A broker runs them in the caller's session.
 
 mod backoff;
 mod preview;
@@ -58,30 +58,13 @@ pub trait Calls: Sync {
     with_procedure_calls!(declare);
 
     /// False if `DescribeQueueConfig` is known to be denied. An attempt would be recorded as a denial.
-    fn may_describe_settings(&self, _queue: &str) -> bool {
-        true
-    }
+    fn may_describe_settings(&self, queue: &str) -> bool;
 
     /// A topic's `retention.ms`, or the default if it is missing. `None` if it is unlimited or unknown.
-    fn retention_ms(&self, _topic: &str) -> Option<u64> {
-        None
-    }
+    fn retention_ms(&self, topic: &str) -> Option<u64>;
 
     /// The queues that have this dead-letter topic, with `None` for each that the caller may not see.
-    fn dead_letter_sources<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Vec<Option<String>>> {
-        Box::pin(async move {
-            let mut sources = Vec::new();
-            for queue in list_queues(self).await {
-                let settings = queue_settings(self, &queue.group_id)
-                    .await
-                    .unwrap_or_default();
-                if dead_letter_topic(&settings) == Some(topic) {
-                    sources.push(Some(queue.group_id));
-                }
-            }
-            sources
-        })
-    }
+    fn dead_letter_sources<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Vec<Option<String>>>;
 }
 
 fn named(topic: &str) -> Option<v1::TopicRef> {

@@ -134,20 +134,10 @@ impl Cluster {
     /// # Errors
     /// [`Error::Invalid`], [`Error::Io`].
     pub fn start(options: &ClusterOptions) -> Result<Cluster> {
-        let mut specs = options.plan()?;
-        let Some(next) = &options.next_program else {
-            return Cluster::start_all(&options.program, specs);
-        };
-        // An older binary may not support the Kafka listener flag.
-        let kafka: Vec<_> = specs
-            .iter_mut()
-            .map(|spec| spec.addresses.kafka.take())
-            .collect();
-        let mut cluster = Cluster::start_all(&options.program, specs)?;
-        for (member, kafka) in cluster.brokers.iter_mut().zip(kafka) {
-            member.spec.addresses.kafka = kafka;
+        let mut cluster = Cluster::start_all(&options.program, options.plan()?)?;
+        if let Some(next) = &options.next_program {
+            cluster.program.clone_from(next);
         }
-        cluster.program.clone_from(next);
         Ok(cluster)
     }
 

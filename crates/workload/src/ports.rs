@@ -38,7 +38,7 @@ pub struct BrokerAddresses {
     pub peer: SocketAddr,
     /// The HTTP listener for probes and metrics.
     pub http: SocketAddr,
-    /// The Kafka listener, or `None` to omit the flag for older binaries.
+    /// The Kafka listener, if there is one.
     #[serde(default)]
     pub kafka: Option<SocketAddr>,
 }

@@ -219,22 +219,15 @@ fn say(text: &str) {
     let _ = write!(io::stderr(), "{text}");
 }
 
-fn is_unsupported(error: &Error) -> bool {
-    matches!(error, Error::Api(error) if error.reason == Some(Reason::NotSupported) || error.reason.is_none())
-}
-
-/// Describes the restore, and makes it use the point that was described. `None` for older brokers.
+/// Describes the restore, and makes it use the point that was described.
 pub(crate) async fn prepare(
     admin: &Admin,
     request: &mut RestoreRequest,
-) -> Result<Option<RestorePlan>, Failure> {
-    let planned = match admin.plan_restore(request).await {
-        Err(error) if is_unsupported(&error) => return Ok(None),
-        planned => planned?,
-    };
+) -> Result<RestorePlan, Failure> {
+    let planned = admin.plan_restore(request).await?;
     say(&plan::notes(&planned));
     select(request, &planned)?;
-    Ok(Some(planned))
+    Ok(planned)
 }
 
 /// Makes the request use the planned point. An incomplete one must have been named.
@@ -258,10 +251,7 @@ async fn run(mut request: RestoreRequest, options: &Options) -> Result<(), Failu
         print(common.output, &plan::value(&planned), text)?;
         return select(&mut request, &planned);
     }
-    let notes = prepare(&admin, &mut request)
-        .await?
-        .unwrap_or_default()
-        .notes;
+    let notes = prepare(&admin, &mut request).await?.notes;
     start(&admin, request, &notes, &options.follow).await
 }
 

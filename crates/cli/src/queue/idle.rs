@@ -1,7 +1,7 @@
 //! Decides whether a worker that receives nothing has drained its queue, for `queue work --idle`.
 //!
 //! Records that are locked, in back-off or blocked by their key do not count. If the records cannot be
-//! described or listed because of ACLs or an older broker, the idle time alone decides.
+//! described or listed because of ACLs, the idle time alone decides.
 
 use std::time::{Duration, Instant};
 
@@ -99,8 +99,7 @@ impl<'a> IdleCheck<'a> {
         {
             // No worker has fetched from the partition yet.
             Err(error) if error.reason() == Some(Reason::UnknownPartition) => Ok(true),
-            // An older broker cannot list records, and the caller may not be allowed to.
-            Err(error) if !error.is_retriable() => Ok(false),
+            Err(error) if error.reason() == Some(Reason::PermissionDenied) => Ok(false),
             listed => Ok(!listed?.is_empty()),
         }
     }

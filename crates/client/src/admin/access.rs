@@ -214,7 +214,7 @@ impl Admin {
     /// Creates a user or changes the password. Only SCRAM verifiers are sent to the brokers.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT`; `UNSUPPORTED_VERSION` if a broker is too old to support users.
+    /// `INVALID_ARGUMENT`.
     pub fn set_password<'a>(
         &'a self,
         user: &'a str,
@@ -282,7 +282,7 @@ impl Admin {
     /// effect.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT`; `UNSUPPORTED_VERSION` if a broker is too old to support ACLs.
+    /// `INVALID_ARGUMENT`.
     pub fn alter_acls<'a>(
         &'a self,
         add: &'a [Acl],
@@ -317,7 +317,7 @@ impl Admin {
     /// all three.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT`; `UNSUPPORTED_VERSION` if a broker is too old to support quotas.
+    /// `INVALID_ARGUMENT`.
     pub fn set_quota<'a>(&'a self, quota: &'a Quota) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let mut limits = UsageLimits::from(quota.clone());

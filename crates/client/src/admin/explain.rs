@@ -79,7 +79,7 @@ impl Admin {
     /// its partition counts as lagging; the default is 12 s.
     ///
     /// # Errors
-    /// `UNKNOWN_GROUP`, `PERMISSION_DENIED`, `NO_COORDINATOR`, or the brokers are too old.
+    /// `UNKNOWN_GROUP`, `PERMISSION_DENIED`, `NO_COORDINATOR`.
     pub fn explain_group<'a>(
         &'a self,
         group: &'a str,

@@ -1,16 +1,13 @@
 //! [`Admin`] methods that preview the change of a topic, and set up a queue.
 
 use futures::future::BoxFuture;
-use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::procedures::{self, Calls};
 use timberline_proto::v1;
 
 use super::groups::reset_item;
 use super::groups::types::{ResetTarget, ResetTo};
 use super::{Admin, request_id};
-use crate::client::Client;
 use crate::connection::Connection;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::ids::by_name;
 use crate::types::{ConfigChange, ConfigEntry};
 
@@ -86,41 +83,6 @@ macro_rules! call {
     };
 }
 
-/// Calls a procedure, or runs it here if the broker does not have it. If one of its steps is what
-/// the broker lacks, that step fails again.
-macro_rules! procedure {
-    ($client:expr, $name:literal $service:ident $method:ident, $request:expr) => {
-        match call!($client, $name $service $method, $request).await {
-            Err(Error::Api(error)) if error.code == tonic::Code::Unimplemented => {
-                procedures::$method(&OlderBroker(&$client), $request).await?
-            }
-            response => response?,
-        }
-    };
-}
-
-struct OlderBroker<'a>(&'a Client);
-
-macro_rules! over_grpc {
-    ($($name:literal $service:ident $method:ident($request:ident) -> $response:ident;)*) => {
-        $(fn $method(&self, request: v1::$request) -> BoxFuture<'_, Result<v1::$response, ApiError>> {
-            Box::pin(async move { call!(self.0, $name $service $method, request).await.map_err(api_error) })
-        })*
-    };
-}
-
-impl Calls for OlderBroker<'_> {
-    timberline_proto::with_procedure_calls!(over_grpc);
-}
-
-fn api_error(error: Error) -> ApiError {
-    match error {
-        Error::Api(error) => *error,
-        Error::Timeout { .. } => ApiError::new(Reason::Timeout, error.to_string()),
-        _ => ApiError::new(Reason::PeerUnreachable, error.to_string()),
-    }
-}
-
 fn changes(changes: &[ConfigChange]) -> Vec<v1::ConfigChange> {
     changes
         .iter()
@@ -177,8 +139,8 @@ impl Admin {
             }
         }
         Box::pin(async move {
-            let wire =
-                procedure!(self.client, "PreviewTopicChange" admin preview_topic_change, request);
+            let wire = call!(self.client, "PreviewTopicChange" admin preview_topic_change, request)
+                .await?;
             Ok(TopicPreview {
                 warnings: wire.warnings.into_iter().map(warning).collect(),
                 config: wire.entries.into_iter().map(Into::into).collect(),
@@ -187,7 +149,7 @@ impl Admin {
         })
     }
 
-    /// Deletes a topic, unless it was changed or created again after its preview. Older brokers do not check that.
+    /// Deletes a topic, unless it was changed or created again after its preview.
     ///
     /// # Errors
     /// `INVALID_ARGUMENT` if the preview is out of date, or those of [`Admin::delete_topic`].
@@ -230,7 +192,7 @@ impl Admin {
         };
         Box::pin(async move {
             Ok(setup(
-                procedure!(self.client, "CreateQueue" queue create_queue, request),
+                call!(self.client, "CreateQueue" queue create_queue, request).await?,
             ))
         })
     }
@@ -247,7 +209,7 @@ impl Admin {
         let request = configuration(group, settings);
         Box::pin(async move {
             Ok(setup(
-                procedure!(self.client, "ConfigureQueue" queue configure_queue, request),
+                call!(self.client, "ConfigureQueue" queue configure_queue, request).await?,
             ))
         })
     }

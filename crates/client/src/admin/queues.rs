@@ -315,29 +315,6 @@ impl Admin {
         })
     }
 
-    /// Like [`Admin::reset_queue`], but leaves partitions that have a start offset unchanged, and
-    /// permits workers. Older brokers reset them, so name only partitions that had none.
-    /// If an outcome is an error, no partition is started.
-    ///
-    /// # Errors
-    /// `WRONG_GROUP_TYPE`, `PERMISSION_DENIED`.
-    pub fn start_queue<'a>(
-        &'a self,
-        group: &'a str,
-        targets: &'a [ResetTarget],
-    ) -> BoxFuture<'a, Result<Vec<ResetOutcome>>> {
-        Box::pin(async move {
-            let request = v1::ResetQueueRequest {
-                group_id: group.to_owned(),
-                items: targets.iter().map(reset_item).collect(),
-                only_missing: true,
-                ..Default::default()
-            };
-            let started = call!(self, "ResetQueue", reset_queue, request).await?;
-            Ok(started.results.into_iter().map(Into::into).collect())
-        })
-    }
-
     /// Deletes a queue, or only its state for the given topics. Its settings remain.
     ///
     /// # Errors

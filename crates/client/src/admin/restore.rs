@@ -285,7 +285,7 @@ impl Admin {
     /// Describes a restore, and checks that its point is complete. Changes nothing.
     ///
     /// # Errors
-    /// The errors of the restore. Older brokers do not support the call.
+    /// The errors of the restore.
     pub fn plan_restore(&self, request: &RestoreRequest) -> BoxFuture<'_, Result<RestorePlan>> {
         let request = Some(request.encode());
         Box::pin(async move {
@@ -305,7 +305,7 @@ impl Admin {
     /// See the variants of [`RestoreRequest`].
     pub fn restore(&self, mut request: RestoreRequest) -> BoxFuture<'_, Result<Restore>> {
         Box::pin(async move {
-            // An older broker would ignore the number, but not the time.
+            // Planning fails on a broker that would ignore the number and restore another point.
             if request.point().number.is_some() && request.point().at_ms.is_none() {
                 let point = self.plan_restore(&request).await?.point;
                 request.set_point(&point);

@@ -121,7 +121,7 @@ impl Admin {
     /// Describes the cluster's role.
     ///
     /// # Errors
-    /// The cluster has no controller, or is of an older release.
+    /// The cluster has no controller.
     pub fn describe_role(&self) -> BoxFuture<'_, Result<RoleStatus>> {
         call!(
             self,

@@ -15,7 +15,6 @@ use crate::backoff::Backoff;
 use crate::consumer::Position;
 use crate::error::{Error, Result, is_not_found};
 use crate::metadata::TopicView;
-use crate::options::Isolation;
 use crate::types::OffsetInfo;
 
 /// Minimum attempts: one for the cached leader and one for its successor.
@@ -35,7 +34,6 @@ pub(crate) struct OffsetLookup<'a> {
     hints: HashMap<i32, String>,
     /// Timeout for each request to a leader.
     timeout: Duration,
-    isolation: Isolation,
 }
 
 /// An item's index and its result.
@@ -61,7 +59,6 @@ impl<'a> OffsetLookup<'a> {
             items,
             pending: (0..items.len()).map(|at| (at, None)).collect(),
             hints: HashMap::new(),
-            isolation: client.isolation,
             timeout: QUICK_CALL_TIMEOUT.min(client.options().request_timeout),
         })
     }
@@ -120,11 +117,6 @@ impl<'a> OffsetLookup<'a> {
         };
         let partition = self.items[at].0;
         let is_last = match &error {
-            // Brokers that predate transactions do not know the last stable offset.
-            Error::Api(api) if api.field.as_deref() == Some("at") => {
-                self.isolation = Isolation::ReadUncommitted;
-                false
-            }
             Error::Api(api) if is_not_found(api) => {
                 self.is_confirmed_missing(partition, known).await
             }
@@ -211,7 +203,7 @@ impl<'a> OffsetLookup<'a> {
         let client = self.client;
         let items = indexes.iter().map(|&at| self.items[at]);
         let queries = items.map(|(partition, at)| {
-            offsets_item(self.topic_ref.clone(), partition, at, self.isolation)
+            offsets_item(self.topic_ref.clone(), partition, at, self.client.isolation)
         });
         let request = v1::ListOffsetsRequest {
             items: queries.collect(),

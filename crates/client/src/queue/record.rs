@@ -111,10 +111,12 @@ impl QueueRecord {
         reason: &str,
     ) -> impl Future<Output = Result<bool>> + use<> {
         let verdict = self.failure(kind, reason);
-        let expected =
-            self.drops_failures && (self.is_final_attempt || kind == AcknowledgeType::Reject);
         let result = self.lease.0.acknowledge(verdict, &self.address);
-        async move { Ok(result.await?.confirmed()?.unwrap_or(expected)) }
+        async move {
+            result.await?.confirmed()?.ok_or_else(|| Error::Protocol {
+                message: "Acknowledge did not report whether the record was dropped".to_owned(),
+            })
+        }
     }
 
     /// Finishes the record. Once this succeeds, only a reset or a redrive delivers it again. If the

@@ -492,14 +492,12 @@ impl Harness {
     }
 }
 
-/// Whether the broker has an in-sync replica. Brokers before 0.1.5 can list a lost replica as both
-/// in sync and offline.
+/// Whether the broker has an in-sync replica.
 fn in_sync(topic: &TopicInfo, broker: i32) -> bool {
-    topic.partitions.first().is_some_and(|info| {
-        info.leader_id.is_some()
-            && info.in_sync.contains(&broker)
-            && !info.offline.contains(&broker)
-    })
+    topic
+        .partitions
+        .first()
+        .is_some_and(|info| info.leader_id.is_some() && info.in_sync.contains(&broker))
 }
 
 #[cfg(test)]
