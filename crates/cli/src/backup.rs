@@ -154,9 +154,9 @@ async fn create(args: CreateArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
     let point = admin.create_restore_point(args.pin, args.full).await?;
     show(&args.common, "created", &point)?;
-    match point.damaged {
-        false => Ok(()),
-        true => Err(
+    match point.damage {
+ None => Ok(()),
+ Some(_) => Err(
             Failure::unhealthy("the point lacks objects that the store has lost")
                 .next("The brokers upload again what they still have, so repeat the command. If it fails again, `timberline backup list` names the records; see `timberline explain TierDamaged`.")
                 .reason(Reason::DataDamaged.as_str()),
@@ -168,7 +168,7 @@ async fn create(args: CreateArgs) -> Result<(), Failure> {
 fn select(listed: &RestorePoints, choice: PointChoice) -> Result<RestorePoint, Failure> {
     let points = &listed.points;
     let status = |point: &RestorePoint| PointStatus {
-        abandoned_ms: listed.abandoned_ms.get(&point.number).copied().unwrap_or(0),
+        abandoned_ms: point.abandoned_ms.unwrap_or(0),
         ..PointStatus::of(PointId {
             number: point.number,
             time_ms: point.time_ms,
@@ -182,8 +182,8 @@ fn select(listed: &RestorePoints, choice: PointChoice) -> Result<RestorePoint, F
     let number = store::select(&list, choice)?.id.number;
     Ok(points
         .iter()
-        .copied()
         .find(|at| at.number == number)
+        .cloned()
         .unwrap_or_default())
 }
 
@@ -196,10 +196,8 @@ async fn verify(args: VerifyArgs) -> Result<(), Failure> {
         None => {
             let admin = args.common.admin().await?;
             let point = select(&admin.list_restore_points().await?, args.at.choice())?;
-            (
-                point,
-                admin.verify_restore_point(point.number, args.deep).await?,
-            )
+            let report = admin.verify_restore_point(point.number, args.deep).await?;
+            (point, report)
         }
     };
     let damage = report.damage.iter().map(|damage| {

@@ -84,11 +84,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<(), Failure> {
 async fn info(args: InfoArgs) -> Result<(), Failure> {
     let client = args.client.connect().await?;
     let status = client.admin().cluster_info().await?;
-    let (kafka, mut value) = (client.kafka_addresses().await?, info_value(&status));
-    for (at, broker) in status.cluster.brokers.iter().enumerate() {
-        value["brokers"][at]["kafka"] = json!(kafka.get(&broker.broker_id));
-    }
-    print(args.output, &value, || table(&status, &kafka))?;
+    print(args.output, &info_value(&status), || table(&status))?;
     let read_only: Vec<_> = status
         .brokers
         .iter()
@@ -107,7 +103,7 @@ async fn info(args: InfoArgs) -> Result<(), Failure> {
 
 pub(crate) async fn brokers(common: &AdminArgs) -> Result<(), Failure> {
     let client = common.client.connect().await?;
-    let (cluster, kafka) = (client.cluster().await?, client.kafka_addresses().await?);
+    let cluster = client.cluster().await?;
     // Without a controller, the current leaders cannot be verified, but offline brokers are still
     // known.
     let topics = match cluster.controller_id {
@@ -126,7 +122,7 @@ pub(crate) async fn brokers(common: &AdminArgs) -> Result<(), Failure> {
             "live": broker.live,
             "leads": leads(broker.broker_id),
             "replicas": broker.replicas,
-            "kafka": kafka.get(&broker.broker_id),
+            "kafka": broker.kafka_address,
             "grpc": broker.address,
             "http": broker.http_address,
             "version": broker.version,
@@ -143,10 +139,7 @@ pub(crate) async fn brokers(common: &AdminArgs) -> Result<(), Failure> {
                 broker.replicas.to_string(),
                 broker.address.clone(),
                 broker.version.clone(),
-                kafka
-                    .get(&broker.broker_id)
-                    .map_or("-", String::as_str)
-                    .to_owned(),
+                broker.kafka_address.clone().unwrap_or("-".to_owned()),
             ]
         };
         let headers = [
@@ -239,6 +232,7 @@ pub(crate) fn info_value(status: &ClusterStatus) -> Value {
             json!({
                 "id": broker.broker_id,
                 "rack": broker.rack,
+                "kafka": broker.kafka_address,
                 "grpc": broker.address,
                 "http": broker.http_address,
                 "version": broker.version,
@@ -279,7 +273,7 @@ fn protocol(status: &ClusterStatus) -> String {
     }
 }
 
-fn table(status: &ClusterStatus, kafka: &BTreeMap<i32, String>) -> String {
+fn table(status: &ClusterStatus) -> String {
     let controller = status.cluster.controller_id;
     let head = key_values(&[
         ("cluster", status.cluster.cluster_id.clone()),
@@ -330,10 +324,7 @@ fn table(status: &ClusterStatus, kafka: &BTreeMap<i32, String>) -> String {
                     show_duration(seconds)
                 }),
                 broker.version.clone(),
-                kafka
-                    .get(&broker.broker_id)
-                    .map_or("-", String::as_str)
-                    .to_owned(),
+                broker.kafka_address.clone().unwrap_or("-".to_owned()),
             ]
         })
         .collect();

@@ -220,19 +220,19 @@ fn ranges(parts: &[TopicPartition]) -> String {
 
 async fn describe(args: DescribeArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    let (group, has_hidden) = lag::describe(&admin, &args.group).await?;
+    let group = lag::describe(&admin, &args.group).await?;
     let wide = args.common.output.is_wide();
     let note = transaction_note(&admin, args.common.output, |topic, number| {
         lags_in(&group, topic, number)
     })
     .await;
     print(args.common.output, &group_value(&group), || {
-        group_text(&group, has_hidden, wide) + &note
+        group_text(&group, wide) + &note
     })
 }
 
-fn group_text(group: &GroupDescription, has_hidden: bool, wide: bool) -> String {
-    let (lag, unknown) = known_lag(group.partitions.iter(), missing_topics(group, has_hidden));
+fn group_text(group: &GroupDescription, wide: bool) -> String {
+    let (lag, unknown) = known_lag(group.partitions.iter(), missing_topics(group));
     let mut text = key_values(&[
         ("group", group.group.clone()),
         ("state", group.state.as_str().to_owned()),

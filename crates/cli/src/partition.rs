@@ -225,7 +225,7 @@ async fn balance(args: BalanceArgs) -> Result<(), Failure> {
             format!("continuous balancing is {state}\n")
         });
     }
-    let plan = admin.balance_with_plan(args.dry_run).await?;
+    let plan = admin.balance(args.dry_run).await?;
     let (moves, effect) = (plan.moves, plan.estimate.as_ref());
     let waited = match plan.operation {
         Some(operation) => Some(args.waiting.wait(&admin, operation).await?),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use timberline_client::{Quota, UsageLimits};
+use timberline_client::Quota;
 
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
@@ -84,28 +84,26 @@ impl EntityArgs {
     }
 }
 
-fn value(limits: &UsageLimits) -> Value {
-    let quota = &limits.quota;
+fn value(quota: &Quota) -> Value {
     json!({
         "user": quota.user,
         "client_id": quota.client_id,
         "produce_bytes_per_second": quota.produce_bytes,
         "consume_bytes_per_second": quota.consume_bytes,
-        "request_micros_per_second": limits.request_time.map(|time| time.as_micros() as u64),
+        "request_micros_per_second": quota.request_time.map(|time| time.as_micros() as u64),
     })
 }
 
-fn table(all: &[UsageLimits]) -> String {
+fn table(all: &[Quota]) -> String {
     let name = |name: &Option<String>| name.clone().unwrap_or_else(|| "-".to_owned());
     let rate = |rate: Option<u64>| rate.map_or_else(|| "-".to_owned(), |rate| rate.to_string());
-    let row = |limits: &UsageLimits| {
-        let quota = &limits.quota;
+    let row = |quota: &Quota| {
         vec![
             name(&quota.user),
             name(&quota.client_id),
             rate(quota.produce_bytes),
             rate(quota.consume_bytes),
-            rate(limits.request_time.map(|time| time.as_millis() as u64)),
+            rate(quota.request_time.map(|time| time.as_millis() as u64)),
         ]
     };
     let headers = [
@@ -119,19 +117,19 @@ fn table(all: &[UsageLimits]) -> String {
 }
 
 pub(crate) async fn run(args: QuotaArgs) -> Result<(), Failure> {
-    let (common, mut limits, keeps) = match args.command {
+    let (common, mut quota, keeps) = match args.command {
         QuotaCommand::Set(args) => {
-            let mut limits = UsageLimits::from(Quota {
+            let quota = Quota {
                 produce_bytes: args.produce.map(|size| size as u64),
                 consume_bytes: args.consume.map(|size| size as u64),
+                request_time: args.requests,
                 ..args.of.quota()
-            });
-            limits.request_time = args.requests;
-            (args.common, limits, true)
+            };
+            (args.common, quota, true)
         }
-        QuotaCommand::Remove(args) => (args.common, args.of.quota().into(), false),
+        QuotaCommand::Remove(args) => (args.common, args.of.quota(), false),
         QuotaCommand::List(args) => {
-            let all = args.common.admin().await?.list_usage_limits().await?;
+            let all = args.common.admin().await?.list_quotas().await?;
             let values: Vec<Value> = all.iter().map(value).collect();
             return print(args.common.output, &values.into(), || table(&all));
         }
@@ -139,16 +137,15 @@ pub(crate) async fn run(args: QuotaArgs) -> Result<(), Failure> {
     let admin = common.admin().await?;
     if keeps {
         // Keep quotas that were not specified.
-        let quota = &mut limits.quota;
-        let mut known = admin.list_usage_limits().await?.into_iter();
-        if let Some(known) = known.find(|entry| entry.is_of(quota)) {
-            quota.produce_bytes = quota.produce_bytes.or(known.quota.produce_bytes);
-            quota.consume_bytes = quota.consume_bytes.or(known.quota.consume_bytes);
-            limits.request_time = limits.request_time.or(known.request_time);
+        let mut known = admin.list_quotas().await?.into_iter();
+        if let Some(known) = known.find(|entry| entry.has_entity_of(&quota)) {
+            quota.produce_bytes = quota.produce_bytes.or(known.produce_bytes);
+            quota.consume_bytes = quota.consume_bytes.or(known.consume_bytes);
+            quota.request_time = quota.request_time.or(known.request_time);
         }
     }
-    admin.set_usage_limits(&limits).await?;
-    print(common.output, &value(&limits), || {
-        table(std::slice::from_ref(&limits))
+    admin.set_quota(&quota).await?;
+    print(common.output, &value(&quota), || {
+        table(std::slice::from_ref(&quota))
     })
 }

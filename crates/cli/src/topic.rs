@@ -352,10 +352,10 @@ async fn describe(args: DescribeArgs) -> Result<(), Failure> {
         args.topics.is_single(),
         args.common.output,
         async |name| {
-            let storage = admin.describe_storage(name).await?;
+            let topic = admin.describe_topic(name).await?;
             let note = transaction_note(&admin, args.common.output, |topic, _| topic == name).await;
-            let mut text = description_table(&storage, args.common.output.is_wide()) + &note;
-            let mut value = description_value(&storage);
+            let mut text = description_table(&topic, args.common.output.is_wide()) + &note;
+            let mut value = description_value(&topic);
             if let Some(found) = scheduled::look_up(&admin, &[name.to_owned()]).await.pop() {
                 text += &format!(
                     "\nScheduled: {}. See `timberline delay show {name}`.\n",

@@ -46,7 +46,7 @@ pub use crate::types::{
     ConfigEntry, ConfigSource, NewTopic, OffsetInfo, OffsetRange, PartitionInfo, PartitionState,
     TierStatus, TopicDescription, TopicInfo, TrimOutcome,
 };
-pub use access::{AccessDecision, Acl, AclOperation, AclResource, Quota, UsageLimits};
+pub use access::{AccessDecision, Acl, AclOperation, AclResource, Quota};
 pub use backup::{
     BACKUP_LEVEL, BackupDamage, BackupReport, RestorePoint, RestorePoints, VERIFIED_BACKUP_LEVEL,
 };
@@ -97,18 +97,6 @@ pub struct TrimTarget {
     pub partition: i32,
     /// The new log start offset, or `None` for the high watermark.
     pub before_offset: Option<i64>,
-}
-
-/// A topic's description, with the storage status of each partition whose leader responded.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct TopicStorage {
-    /// The topic, its partitions and its configuration.
-    pub description: TopicDescription,
-    /// Empty if the topic is not compacted.
-    pub compaction: Vec<CompactionStatus>,
-    /// Empty if the topic is not tiered.
-    pub tier: Vec<TierStatus>,
 }
 
 impl Admin {
@@ -336,30 +324,6 @@ impl Admin {
     /// # Errors
     /// `UNKNOWN_TOPIC`.
     pub fn describe_topic<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<TopicDescription>> {
-        Box::pin(async move { Ok(self.describe_storage(topic).await?.description) })
-    }
-
-    /// Like [`describe_topic`](Self::describe_topic), but also returns the compaction status of
-    /// each partition whose state is available. The list is empty if the topic is not compacted.
-    ///
-    /// # Errors
-    /// `UNKNOWN_TOPIC`.
-    pub fn describe_compaction<'a>(
-        &'a self,
-        topic: &'a str,
-    ) -> BoxFuture<'a, Result<(TopicDescription, Vec<CompactionStatus>)>> {
-        Box::pin(async move {
-            let storage = self.describe_storage(topic).await?;
-            Ok((storage.description, storage.compaction))
-        })
-    }
-
-    /// Like [`describe_topic`](Self::describe_topic), with the status of compaction and tiered
-    /// storage.
-    ///
-    /// # Errors
-    /// `UNKNOWN_TOPIC`.
-    pub fn describe_storage<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<TopicStorage>> {
         Box::pin(async move {
             let request = v1::DescribeTopicRequest {
                 topic: Some(by_name(topic)),
@@ -390,17 +354,10 @@ impl Admin {
                 partitions.extend(states);
             }
             partitions.sort_by_key(|state| state.partition);
-            let compaction = partitions.iter().filter_map(CompactionStatus::of).collect();
-            let tier = partitions.iter().filter_map(TierStatus::of).collect();
-            let description = TopicDescription {
+            Ok(TopicDescription {
                 topic: info,
                 partitions: partitions.into_iter().map(PartitionState::from).collect(),
                 config: response.config.into_iter().map(ConfigEntry::from).collect(),
-            };
-            Ok(TopicStorage {
-                description,
-                compaction,
-                tier,
             })
         })
     }

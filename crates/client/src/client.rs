@@ -170,22 +170,6 @@ impl Client {
     /// # Errors
     /// [`Error::Transport`] and [`Error::Timeout`] after retries.
     pub async fn cluster(&self) -> Result<ClusterInfo> {
-        Ok(self.fetch_cluster().await?.into())
-    }
-
-    /// Fetches the advertised HOST:PORT of each broker that has a Kafka listener, by broker ID.
-    ///
-    /// # Errors
-    /// As [`Client::cluster`].
-    pub async fn kafka_addresses(&self) -> Result<std::collections::BTreeMap<i32, String>> {
-        let brokers = self.fetch_cluster().await?.brokers.into_iter();
-        let listening = brokers.filter(|broker| !broker.kafka_address.is_empty());
-        Ok(listening
-            .map(|broker| (broker.broker_id, broker.kafka_address))
-            .collect())
-    }
-
-    async fn fetch_cluster(&self) -> Result<v1::ClusterInfo> {
         let request = v1::GetMetadataRequest {
             no_topics: true,
             ..Default::default()
@@ -198,7 +182,7 @@ impl Client {
             .await?;
         let cluster = response.cluster.clone().unwrap_or_default();
         self.inner.cache.update(response);
-        Ok(cluster)
+        Ok(cluster.into())
     }
 
     pub(crate) fn options(&self) -> &ClientOptions {

@@ -98,8 +98,10 @@ pub struct Operation {
     pub state: OperationState,
     /// The affected broker, if any.
     pub broker_id: Option<i32>,
-    /// The affected partition, if any. Partition -1 stands for the whole topic.
-    pub partition: Option<(TopicId, i32)>,
+    /// The affected topic, if any.
+    pub topic_id: Option<TopicId>,
+    /// The affected partition of that topic, or `None` if the whole topic is affected.
+    pub partition: Option<i32>,
     /// The start time in milliseconds since the Unix epoch.
     pub started_at_ms: i64,
     /// The end time; `None` while running.
@@ -263,9 +265,15 @@ impl From<v1::Operation> for Operation {
             state: wire.state().into(),
             operation_id: wire.operation_id,
             broker_id: wire.broker_id,
+            topic_id: wire
+                .partition
+                .as_ref()
+                .and_then(|at| TopicId::from_wire(&at.topic_id)),
+            // The protocol names a whole topic as its partition -1.
             partition: wire
                 .partition
-                .and_then(|at| Some((TopicId::from_wire(&at.topic_id)?, at.partition))),
+                .map(|at| at.partition)
+                .filter(|partition| *partition >= 0),
             started_at_ms: wire.started_at_ms,
             ended_at_ms: wire.ended_at_ms,
             done: wire.done,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
+use crate::admin::health::{TaskStatus, task_status};
 use crate::ids::TopicId;
 use crate::operations::{BrokerState, FragileRack};
 
@@ -35,6 +36,8 @@ pub struct BrokerInfo {
     pub version: String,
     /// The HOST:PORT that serves health probes and metrics, or empty if there is none.
     pub http_address: String,
+    /// The advertised HOST:PORT of the Kafka listener, if there is one.
+    pub kafka_address: Option<String>,
     /// The broker's lifecycle state.
     pub state: BrokerState,
     /// Whether the responding broker considers this broker connected.
@@ -104,6 +107,12 @@ pub struct BrokerStatus {
     /// by this broker had too many producers. Their retries may write duplicates. The value is 0 if
     /// the last eviction was over ten minutes ago.
     pub producers_forgotten: i64,
+    /// Why the running broker is not ready, such as a stuck thread.
+    pub not_ready: Option<String>,
+    /// Human-readable warnings about the broker's host, addresses, certificate or failing tasks.
+    pub warnings: Vec<String>,
+    /// The broker's background tasks.
+    pub tasks: Vec<TaskStatus>,
 }
 
 /// A topic and its partition placement.
@@ -217,6 +226,10 @@ pub struct PartitionState {
     pub leader_epoch: i32,
     /// Damaged ranges that are not served.
     pub quarantined: Vec<OffsetRange>,
+    /// `None` if the topic is not compacted.
+    pub compaction: Option<CompactionStatus>,
+    /// `None` if the topic is not tiered.
+    pub tier: Option<TierStatus>,
 }
 
 /// Offsets `[from, to)`.
@@ -329,6 +342,7 @@ impl From<v1::BrokerInfo> for BrokerInfo {
             address: info.address,
             version: info.version,
             http_address: info.http_address,
+            kafka_address: Some(info.kafka_address).filter(|address| !address.is_empty()),
         }
     }
 }
@@ -370,6 +384,9 @@ impl From<v1::BrokerStatus> for BrokerStatus {
             damaged_groups: status.damaged_groups,
             unreadable_group_partitions: status.unreadable_group_partitions,
             producers_forgotten: status.producers_forgotten,
+            not_ready: Some(status.not_ready).filter(|why| !why.is_empty()),
+            warnings: status.warnings,
+            tasks: status.tasks.into_iter().map(task_status).collect(),
         }
     }
 }
@@ -421,6 +438,8 @@ impl From<v1::PartitionState> for PartitionState {
             segments: state.segments,
             leader_epoch: state.leader_epoch,
             quarantined: state.quarantined.into_iter().map(range).collect(),
+            compaction: state.compaction.map(CompactionStatus::from),
+            tier: state.tier.map(TierStatus::from),
         }
     }
 }
@@ -447,8 +466,6 @@ impl From<v1::ConfigEntry> for ConfigEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CompactionStatus {
-    /// The partition's number.
-    pub partition: i32,
     /// Below this offset each key has one record at most.
     pub compacted_offset: i64,
     /// The number of bytes at or after `compacted_offset`.
@@ -459,15 +476,14 @@ pub struct CompactionStatus {
     pub pending: bool,
 }
 
-impl CompactionStatus {
-    pub(crate) fn of(state: &v1::PartitionState) -> Option<CompactionStatus> {
-        state.compaction.map(|status| CompactionStatus {
-            partition: state.partition,
+impl From<v1::CompactionStatus> for CompactionStatus {
+    fn from(status: v1::CompactionStatus) -> Self {
+        CompactionStatus {
             compacted_offset: status.compacted_offset,
             dirty_bytes: status.dirty_bytes,
             saved_bytes: status.saved_bytes,
             pending: status.pending,
-        })
+        }
     }
 }
 
@@ -475,8 +491,6 @@ impl CompactionStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TierStatus {
-    /// The partition's number.
-    pub partition: i32,
     /// The first offset on the leader's disk. Earlier records are only in the store.
     pub local_start_offset: i64,
     /// The first retained offset that is not in the store.
@@ -493,17 +507,16 @@ pub struct TierStatus {
     pub error: Option<String>,
 }
 
-impl TierStatus {
-    pub(crate) fn of(state: &v1::PartitionState) -> Option<TierStatus> {
-        state.tier.as_ref().map(|status| TierStatus {
-            partition: state.partition,
+impl From<v1::TierStatus> for TierStatus {
+    fn from(status: v1::TierStatus) -> Self {
+        TierStatus {
             local_start_offset: status.local_start_offset,
             uploaded_offset: status.uploaded_offset,
             remote_bytes: status.remote_bytes,
             remote_segments: status.remote_segments,
             pending_bytes: status.pending_bytes,
             pending_for: std::time::Duration::from_millis(status.pending_ms.max(0) as u64),
-            error: Some(status.error.clone()).filter(|error| !error.is_empty()),
-        })
+            error: Some(status.error).filter(|error| !error.is_empty()),
+        }
     }
 }

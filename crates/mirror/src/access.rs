@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use timberline_client::{Acl, AclOperation, AclResource, Admin, Quota, UsageLimits};
+use timberline_client::{Acl, AclOperation, AclResource, Admin, Quota};
 use timberline_kafka::Code;
 use timberline_kafka::messages::{describe_acls, describe_client_quotas};
 use uuid::Uuid;
@@ -229,23 +229,21 @@ async fn copy_quotas(
     named: &mut BTreeSet<String>,
     notes: &mut Vec<String>,
 ) -> Result<(), Error> {
-    let known = admin.list_usage_limits().await?;
+    let known = admin.list_quotas().await?;
     let in_source: Vec<_> = source
         .iter()
-        .filter_map(|entry| Some(read_quotas(entry).0?.quota))
+        .filter_map(|entry| read_quotas(entry).0)
         .collect();
-    let extra = known.iter().map(|limits| &limits.quota).filter(|quota| {
-        !in_source
-            .iter()
-            .any(|other| other.user == quota.user && other.client_id == quota.client_id)
-    });
+    let extra = known
+        .iter()
+        .filter(|quota| !in_source.iter().any(|other| other.has_entity_of(quota)));
     notes.extend(only_in_target(
         "quotas for",
         extra.filter_map(|quota| quota.user.clone().or(quota.client_id.clone())),
     ));
     let mut count = 0;
     for entry in source {
-        let (limits, others) = read_quotas(&entry);
+        let (quota, others) = read_quotas(&entry);
         if !others.is_empty() {
             notes.push(format!(
                 "unsupported quotas: {} of {}",
@@ -253,10 +251,10 @@ async fn copy_quotas(
                 entity_label(&entry)
             ));
         }
-        let Some(limits) = limits else { continue };
-        named.extend(limits.quota.user.clone());
-        match known.iter().find(|item| item.is_of(&limits.quota)) {
-            Some(existing) if *existing == limits => continue,
+        let Some(quota) = quota else { continue };
+        named.extend(quota.user.clone());
+        match known.iter().find(|item| item.has_entity_of(&quota)) {
+            Some(existing) if *existing == quota => continue,
             Some(_) => {
                 notes.push(format!(
                     "quotas of {} differ in the target cluster",
@@ -267,7 +265,7 @@ async fn copy_quotas(
             None => {}
         }
         if writes {
-            match admin.set_usage_limits(&limits).await {
+            match admin.set_quota(&quota).await {
                 Err(error) if error.is_retriable() => return Err(error.into()),
                 Err(error) => {
                     let reason = Error::from(error).cause();
@@ -298,7 +296,7 @@ fn entity_label(entry: &describe_client_quotas::EntryData) -> String {
 }
 
 /// Converts Kafka quotas. Also returns the keys of unsupported ones.
-fn read_quotas(entry: &describe_client_quotas::EntryData) -> (Option<UsageLimits>, Vec<String>) {
+fn read_quotas(entry: &describe_client_quotas::EntryData) -> (Option<Quota>, Vec<String>) {
     let mut quota = Quota::default();
     let all = || entry.values.iter().map(|item| item.key.clone()).collect();
     for part in &entry.entity {
@@ -316,19 +314,16 @@ fn read_quotas(entry: &describe_client_quotas::EntryData) -> (Option<UsageLimits
         }
     }
     let mut others = Vec::new();
-    let mut request_time = None;
     for item in &entry.values {
         match item.key.as_str() {
             "producer_byte_rate" => quota.produce_bytes = Some(item.value as u64),
             "consumer_byte_rate" => quota.consume_bytes = Some(item.value as u64),
             "request_percentage" => {
-                request_time = Some(PER_PERCENT.mul_f64(item.value.clamp(0.0, 1e9)));
+                quota.request_time = Some(PER_PERCENT.mul_f64(item.value.clamp(0.0, 1e9)));
             }
             other => others.push(other.to_owned()),
         }
     }
-    let mut limits = UsageLimits::from(quota);
-    limits.request_time = request_time;
     let has_any = others.len() < entry.values.len();
-    (has_any.then_some(limits), others)
+    (has_any.then_some(quota), others)
 }

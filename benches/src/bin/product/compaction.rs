@@ -128,9 +128,10 @@ impl<'a> Writer<'a> {
 
     /// Returns the size on disk, the offset compacted up to, and whether compaction is in progress.
     async fn status(&self) -> anyhow::Result<(f64, i64, bool)> {
-        let (topic, compaction) = self.client.admin().describe_compaction(TOPIC).await?;
+        let topic = self.client.admin().describe_topic(TOPIC).await?;
         let bytes = topic.partitions.first().map_or(0, |state| state.size_bytes) as f64;
-        Ok(compaction.first().map_or((bytes, 0, true), |progress| {
+        let compaction = topic.partitions.first().and_then(|state| state.compaction);
+        Ok(compaction.map_or((bytes, 0, true), |progress| {
             (bytes, progress.compacted_offset, progress.pending)
         }))
     }

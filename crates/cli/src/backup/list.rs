@@ -51,14 +51,12 @@ pub(super) async fn run(args: ListArgs) -> Result<(), Failure> {
         }
     };
     let points = listed.points.iter().map(|point| {
-        let (mut value, sources) = (point_value(point), listed.sources.get(&point.number));
+        let mut value = point_value(point);
         value["pinned"] = knows_pins.then_some(point.pinned).into();
         value["verified_ms"] = point.verified_ms.into();
-        value["damage"] = listed.damage.get(&point.number).cloned().into();
+        value["damage"] = point.damage.clone().into();
         value["abandoned"] = has_status.then_some(point.abandoned).into();
-        value["sources"] = has_status
-            .then(|| sources.cloned().unwrap_or_default())
-            .into();
+        value["sources"] = has_status.then(|| point.sources.clone()).into();
         value
     });
     let value = json!({
@@ -87,15 +85,14 @@ fn table(listed: &RestorePoints, shows_all: bool, knows_pins: bool, has_status: 
                 false => "unknown",
             };
             let verified = match point.verified_ms {
-                _ if point.damaged => "damaged".to_owned(),
+                _ if point.damage.is_some() => "damaged".to_owned(),
                 Some(ms) => show_time(ms),
                 None if has_status => "not yet".to_owned(),
                 None => "unknown".to_owned(),
             };
-            let sources = listed.sources.get(&point.number).into_iter().flatten();
             let notes = (point.abandoned.then(|| "abandoned".to_owned()).into_iter())
-                .chain(sources.map(|url| format!("needs {url}")))
-                .chain(listed.damage.get(&point.number).cloned());
+                .chain(point.sources.iter().map(|url| format!("needs {url}")))
+                .chain(point.damage.clone());
             vec![
                 point.number.to_string(),
                 show_time(point.time_ms),
@@ -112,11 +109,12 @@ fn table(listed: &RestorePoints, shows_all: bool, knows_pins: bool, has_status: 
     let mut head = vec![("points", format!("{}{hint}", points.len()))];
     head.extend((!listed.url.is_empty()).then(|| ("url", listed.url.clone())));
     head.extend(listed.problem.clone().map(|problem| ("problem", problem)));
-    if !listed.damage.is_empty() {
-        head.push(("damaged", count(listed.damage.len(), "point")));
+    let damaged = points.iter().filter(|point| point.damage.is_some()).count();
+    if damaged > 0 {
+        head.push(("damaged", count(damaged, "point")));
     }
     let mut dependents = BTreeMap::<&String, usize>::new();
-    for url in listed.sources.values().flatten() {
+    for url in points.iter().flat_map(|point| &point.sources) {
         *dependents.entry(url).or_default() += 1;
     }
     for (url, points) in dependents {

@@ -25,7 +25,7 @@ pub(super) fn value(plan: &RestorePlan) -> Value {
         "source_cluster_id": plan.source_cluster_id,
         "age_ms": plan.age_ms,
         "verified_ms": plan.point.verified_ms,
-        "damaged": plan.point.damaged,
+        "damaged": plan.point.damage.is_some(),
         "topics": topics.collect::<Vec<_>>(),
         "users": plan.users,
         "acls": plan.acls,

@@ -8,8 +8,8 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 use timberline_client::{
-    Admin, ClusterRestore, Error, PointChoice, Reason, Restore, RestorePlan, RestorePoint,
-    RestoreRequest, RestoreStatus, Rollback, TopicRestore,
+    Admin, ClusterRestore, PointChoice, Reason, Restore, RestorePlan, RestorePoint, RestoreRequest,
+    RestoreStatus, Rollback, TopicRestore,
 };
 
 use super::store::absolute_url;
@@ -201,7 +201,7 @@ async fn save_present_state(admin: &Admin) -> Result<RestorePoint, Failure> {
     let saved = admin.create_restore_point(true, false).await?;
     let mut undo = RestoreRequest::Rollback(Rollback::default());
     undo.set_point(&saved);
-    if !saved.damaged && !admin.plan_restore(&undo).await?.point.damaged {
+    if saved.damage.is_none() && admin.plan_restore(&undo).await?.point.damage.is_none() {
         return Ok(saved);
     }
     // This starts the repair.
@@ -232,13 +232,13 @@ pub(crate) async fn prepare(
 
 /// Makes the request use the planned point. An incomplete one must have been named.
 fn select(request: &mut RestoreRequest, planned: &RestorePlan) -> Result<(), Failure> {
-    let (point, chosen) = (planned.point, request.point());
-    if point.damaged && chosen.number.is_none() && chosen.at_ms != Some(point.time_ms) {
-        return Err(Failure::unhealthy(format!("{} is incomplete, and no other can take its place", point_name(&point)))
+    let (point, chosen) = (&planned.point, request.point());
+    if point.damage.is_some() && chosen.number.is_none() && chosen.at_ms != Some(point.time_ms) {
+        return Err(Failure::unhealthy(format!("{} is incomplete, and no other can take its place", point_name(point)))
             .reason(Reason::DataDamaged.as_str())
             .next(format!("Choose a point by its number. `--at {}` restores what this one has, and stops at the lost object.", point.number)));
     }
-    request.set_point(&point);
+    request.set_point(point);
     Ok(())
 }
 
@@ -287,8 +287,13 @@ async fn explain_sources(admin: &Admin) -> Result<(), Failure> {
             printable(&problem)
         ));
     }
-    if !listed.sources.is_empty() {
-        let points = count(listed.sources.len(), "older restore point");
+    let dependents = listed
+        .points
+        .iter()
+        .filter(|point| !point.sources.is_empty())
+        .count();
+    if dependents > 0 {
+        let points = count(dependents, "older restore point");
         say(&format!(
             "note: the source is still needed for {points}; see `timberline backup list`\n"
         ));

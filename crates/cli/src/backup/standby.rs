@@ -164,7 +164,7 @@ fn show(common: &AdminArgs, status: &RoleStatus) -> Result<(), Failure> {
             RoleState::Standby | RoleState::Fenced => "primary",
             _ => "standby",
         };
-        let saved = status.saved_point.map(|point| {
+        let saved = status.saved_point.as_ref().map(|point| {
             let (url, number) = (&status.url, point.number);
             format!("read them with `timberline branch {url} --at {number}`")
         });

@@ -140,7 +140,8 @@ fn point_of(status: &PointStatus) -> RestorePoint {
     (point.number, point.time_ms) = (status.id.number, status.id.time_ms);
     (point.pinned, point.abandoned) = (status.is_pinned, status.is_abandoned());
     point.verified_ms = Some(status.verified_ms).filter(|ms| *ms > 0);
-    point.damaged = !status.damage.is_empty();
+    point.damage = Some(status.damage.clone()).filter(|damage| !damage.is_empty());
+    point.sources.clone_from(&status.sources);
     point
 }
 
@@ -158,19 +159,7 @@ impl Backup {
     pub(super) fn points(&self) -> RestorePoints {
         let mut listed = RestorePoints::default();
         listed.url = self.archive.url_with_cluster();
-        for status in &self.list.points {
-            listed.points.push(point_of(status));
-            if !status.damage.is_empty() {
-                listed
-                    .damage
-                    .insert(status.id.number, status.damage.clone());
-            }
-            if !status.sources.is_empty() {
-                listed
-                    .sources
-                    .insert(status.id.number, status.sources.clone());
-            }
-        }
+        listed.points = self.list.points.iter().map(point_of).collect();
         listed
     }
 

@@ -46,8 +46,9 @@ fn warnings(health: &ClusterHealth) -> Vec<(i32, String)> {
         Some((broker.broker_id, text))
     });
     let mut warnings: Vec<_> = silent.collect();
-    for (id, texts) in &health.warnings {
-        warnings.extend(texts.iter().map(|text| (*id, text.clone())));
+    for state in &health.status.brokers {
+        let id = state.broker.broker_id;
+        warnings.extend(state.warnings.iter().map(|text| (id, text.clone())));
     }
     warnings
 }
@@ -86,8 +87,8 @@ struct TaskRow<'a> {
 }
 
 fn tasks(health: &ClusterHealth) -> impl Iterator<Item = TaskRow<'_>> {
-    health.tasks.iter().flat_map(|(broker, tasks)| {
-        tasks.iter().map(|task| {
+    health.status.brokers.iter().flat_map(|status| {
+        status.tasks.iter().map(|task| {
             let (state, failure) = match &task.state {
                 TaskState::NotRun => ("not_run", None),
                 TaskState::Working => ("working", None),
@@ -100,7 +101,7 @@ fn tasks(health: &ClusterHealth) -> impl Iterator<Item = TaskRow<'_>> {
                 _ => ("unknown", None),
             };
             TaskRow {
-                broker: *broker,
+                broker: status.broker.broker_id,
                 name: &task.name,
                 state,
                 failure,

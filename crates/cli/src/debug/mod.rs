@@ -232,7 +232,7 @@ async fn groups(admin: &Admin, timeout: Duration, archive: &mut Archive) -> Resu
             break;
         }
         match group::lag::describe(admin, &summary.group).await {
-            Ok((group, _)) => described.push(group::group_value(&group)),
+            Ok(group) => described.push(group::group_value(&group)),
             Err(error) => archive.note(file, format!("group {}: {error}", summary.group)),
         }
     }

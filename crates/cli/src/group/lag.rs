@@ -50,30 +50,29 @@ pub(super) struct LagArgs {
     common: AdminArgs,
 }
 
-/// Describes a group, and says whether it has topics that the user may not describe. Without a
-/// committed offset, the lag of a partition that has records is unknown, because the consumer may
-/// have started at its end.
+/// Describes a group. Without a committed offset, the lag of a partition that has records is
+/// unknown, because the consumer may have started at its end.
 pub(crate) async fn describe(
     admin: &Admin,
     group: &str,
-) -> timberline_client::Result<(GroupDescription, bool)> {
-    let (mut group, has_hidden) = admin.describe_group_lag(group).await?;
+) -> timberline_client::Result<GroupDescription> {
+    let mut group = admin.describe_group(group, true).await?;
     for entry in &mut group.partitions {
         if entry.committed.is_none() && entry.lag != Some(0) {
             (entry.lag, entry.lag_time) = (None, None);
         }
     }
-    Ok((group, has_hidden))
+    Ok(group)
 }
 
 /// The lag of the partitions with a committed offset, if it is known for all of them.
 pub(super) async fn total_lag(admin: &Admin, group: &str) -> Option<i64> {
-    let (group, has_hidden) = describe(admin, group).await.ok()?;
+    let group = describe(admin, group).await.ok()?;
     let committed = group
         .partitions
         .iter()
         .filter(|entry| entry.committed.is_some());
-    TotalLag::of(committed.map(|entry| entry.lag), has_hidden).exact()
+    TotalLag::of(committed.map(|entry| entry.lag), group.has_hidden_topics).exact()
 }
 
 pub(super) fn lags_in(group: &GroupDescription, topic: &str, partition: i32) -> bool {
@@ -84,8 +83,8 @@ pub(super) fn lags_in(group: &GroupDescription, topic: &str, partition: i32) -> 
 }
 
 /// Why a group's partitions do not show its whole lag.
-pub(super) fn missing_topics(group: &GroupDescription, has_hidden: bool) -> Option<&'static str> {
-    match has_hidden {
+pub(super) fn missing_topics(group: &GroupDescription) -> Option<&'static str> {
+    match group.has_hidden_topics {
         true => Some("the lag in topics that you may not describe is unknown"),
         false if group.partitions.is_empty() => {
             Some("the lag is unknown, because the group has no partitions")
@@ -185,7 +184,7 @@ async fn watch_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
 }
 
 async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
-    let (group, has_hidden) = describe(admin, &args.group).await?;
+    let group = describe(admin, &args.group).await?;
     let is_in_topic = |entry: &&GroupPartition| {
         args.topic
             .as_ref()
@@ -205,7 +204,7 @@ async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
             crate::output::shell_word(&args.group)
         )));
     }
-    let missing = missing_topics(&group, has_hidden).filter(|_| args.topic.is_none());
+    let missing = missing_topics(&group).filter(|_| args.topic.is_none());
     if let Some(why) = missing.filter(|_| !args.common.output.is_table()) {
         let _ = writeln!(stderr(), "warning: {why}");
     }

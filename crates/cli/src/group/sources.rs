@@ -16,8 +16,8 @@ const FILE_BYTES_MAX: usize = 32 << 20;
 type Offsets = BTreeMap<(String, i32), i64>;
 
 pub(super) async fn of_group(admin: &Admin, group: &str) -> Result<Offsets, Failure> {
-    let (described, has_hidden) = admin.describe_group_lag(group).await?;
-    if has_hidden {
+    let described = admin.describe_group(group, true).await?;
+    if described.has_hidden_topics {
         let _ = writeln!(
             io::stderr(),
             "warning: skipping the topics of group {} that you may not describe",

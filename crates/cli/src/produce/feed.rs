@@ -501,8 +501,13 @@ impl Feeder<'_> {
                 .route
                 .as_ref()
                 .map_or(&*record.topic, |route| &route.topic);
-            let described = Handle::current().block_on(admin.describe_compaction(topic));
-            described.is_ok_and(|(_, compaction)| !compaction.is_empty())
+            let described = Handle::current().block_on(admin.describe_topic(topic));
+            described.is_ok_and(|topic| {
+                topic
+                    .partitions
+                    .iter()
+                    .any(|state| state.compaction.is_some())
+            })
         }
     }
 

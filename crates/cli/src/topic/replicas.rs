@@ -92,7 +92,7 @@ async fn await_factor(admin: &Admin, args: &FactorArgs, mut wait: Wait) -> Resul
         let running = admin.list_operations(false).await.unwrap_or_default();
         let own = running.iter().find(|operation| {
             operation.kind == OperationKind::ReplicationFactor
-                && operation.partition == Some((topic.topic_id, -1))
+                && operation.topic_id == Some(topic.topic_id)
         });
         if topic.replication_factor != args.factor {
             let (name, factor) = (&args.topic, topic.replication_factor);

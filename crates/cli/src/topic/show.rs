@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use timberline_client::{
     CompactionStatus, ConfigEntry, ConfigSource, PartitionInfo, PartitionState, TopicDescription,
-    TopicInfo, TopicStorage,
+    TopicInfo,
 };
 
 use super::tier;
@@ -74,8 +74,7 @@ fn replication_text(partitions: &[PartitionInfo]) -> String {
     }
 }
 
-pub(super) fn description_value(storage: &TopicStorage) -> Value {
-    let (topic, compaction) = (&storage.description, &storage.compaction);
+pub(super) fn description_value(topic: &TopicDescription) -> Value {
     let partitions: Vec<_> = partitions_of(topic)
         .into_iter()
         .map(|(state, info)| {
@@ -96,12 +95,9 @@ pub(super) fn description_value(storage: &TopicStorage) -> Value {
                 "size_bytes": state.map(|state| state.size_bytes),
                 "segments": state.map(|state| state.segments),
                 "quarantined": state.map(quarantined),
-                "tier": storage.tier.iter().find(|status| status.partition == info.partition).map(tier::value),
+                "tier": state.and_then(|state| state.tier.as_ref()).map(tier::value),
             });
-            if let Some(status) = compaction
-                .iter()
-                .find(|status| status.partition == info.partition)
-            {
+            if let Some(status) = state.and_then(|state| state.compaction) {
                 value["compaction"] = json!({
                     "compacted_offset": status.compacted_offset,
                     "dirty_bytes": status.dirty_bytes,
@@ -122,8 +118,7 @@ pub(super) fn description_value(storage: &TopicStorage) -> Value {
     })
 }
 
-pub(super) fn description_table(storage: &TopicStorage, wide: bool) -> String {
-    let (topic, compaction) = (&storage.description, &storage.compaction);
+pub(super) fn description_table(topic: &TopicDescription, wide: bool) -> String {
     let partitions = partitions_of(topic);
     let reported = || partitions.iter().filter_map(|(state, _)| *state);
     let size: i64 = reported().map(|state| state.size_bytes).sum();
@@ -143,11 +138,15 @@ pub(super) fn description_table(storage: &TopicStorage, wide: bool) -> String {
         ("offsets", sum(offsets.to_string())),
         ("size", sum(show_size(size))),
     ];
+    let compaction = Vec::from_iter(reported().filter_map(|state| state.compaction));
+    let tiered = Vec::from_iter(
+        reported().filter_map(|state| Some((state.partition, state.tier.as_ref()?))),
+    );
     if !compaction.is_empty() {
-        head.push(("compaction", compaction_text(compaction, size)));
+        head.push(("compaction", compaction_text(&compaction, size)));
     }
-    if !storage.tier.is_empty() {
-        head.push(("tiered", tier::summary(&storage.tier)));
+    if !tiered.is_empty() {
+        head.push(("tiered", tier::summary(&tiered)));
     }
     let head = key_values(&head);
     let rows = partitions
@@ -192,8 +191,8 @@ pub(super) fn description_table(storage: &TopicStorage, wide: bool) -> String {
         "OUT OF SYNC",
     ];
     let mut text = format!("{head}\n{}", columns(&headers, &headers[..8], rows));
-    if !storage.tier.is_empty() {
-        text += &tier::table(&storage.tier);
+    if !tiered.is_empty() {
+        text += &tier::table(&tiered);
     }
     let unreported = partitions.iter().filter(|(state, _)| state.is_none());
     let leaders: BTreeSet<i32> = unreported.filter_map(|(_, info)| info.leader_id).collect();

@@ -83,17 +83,21 @@ async fn verify(
 
 pub(super) async fn run(args: SkipLostArgs) -> Result<(), Failure> {
     let (admin, topic) = (args.common.admin().await?, &args.topic);
-    let storage = admin.describe_storage(topic).await?;
+    let described = admin.describe_topic(topic).await?;
     let mut partitions = args.partitions;
     if partitions.is_empty() {
-        let all = storage.description.topic.partitions.iter();
+        let all = described.topic.partitions.iter();
         partitions = all.map(|info| info.partition).collect();
     }
     let mut lost = Vec::new();
     for partition in partitions {
         let report = verify(&admin, topic, partition, args.deep).await?;
         // The leader uploads its local records again.
-        let status = storage.tier.iter().find(|at| at.partition == partition);
+        let state = described
+            .partitions
+            .iter()
+            .find(|at| at.partition == partition);
+        let status = state.and_then(|state| state.tier.as_ref());
         let end = status.map_or(0, |status| status.local_start_offset);
         let ranges = report.damage.iter().map(|at| at.from..at.to.min(end));
         lost.extend(ranges.filter(|at| !at.is_empty()).map(|at| (partition, at)));

@@ -18,8 +18,10 @@ pub(super) fn value(status: &TierStatus) -> Value {
 }
 
 /// The summary line.
-pub(super) fn summary(partitions: &[TierStatus]) -> String {
-    let sum = |field: fn(&TierStatus) -> i64| show_size(partitions.iter().map(field).sum());
+pub(super) fn summary(partitions: &[(i32, &TierStatus)]) -> String {
+    let sum = |field: fn(&TierStatus) -> i64| {
+        show_size(partitions.iter().map(|(_, status)| field(status)).sum())
+    };
     let (remote, pending) = (
         sum(|status| status.remote_bytes),
         sum(|status| status.pending_bytes),
@@ -28,10 +30,10 @@ pub(super) fn summary(partitions: &[TierStatus]) -> String {
 }
 
 /// A table of the partitions, followed by their errors.
-pub(super) fn table(partitions: &[TierStatus]) -> String {
-    let rows = partitions.iter().map(|status| {
+pub(super) fn table(partitions: &[(i32, &TierStatus)]) -> String {
+    let rows = partitions.iter().map(|(partition, status)| {
         vec![
-            status.partition.to_string(),
+            partition.to_string(),
             status.local_start_offset.to_string(),
             status.uploaded_offset.to_string(),
             show_size(status.remote_bytes),
@@ -48,9 +50,9 @@ pub(super) fn table(partitions: &[TierStatus]) -> String {
         "WAITING",
     ];
     let mut text = format!("\n{}", columns(&headers, &headers, rows.collect()));
-    for status in partitions {
+    for (partition, status) in partitions {
         if let Some(error) = &status.error {
-            text += &format!("\nPartition {}: {error}\n", status.partition);
+            text += &format!("\nPartition {partition}: {error}\n");
         }
     }
     text

@@ -146,7 +146,7 @@ impl Acl {
     }
 }
 
-/// Per-broker byte-rate quotas for a user or client ID.
+/// Per-broker quotas for a user or client ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Quota {
     /// The username, or `*` for the default quota.
@@ -157,31 +157,14 @@ pub struct Quota {
     pub produce_bytes: Option<u64>,
     /// Consume quota in bytes per second.
     pub consume_bytes: Option<u64>,
-}
-
-/// A [`Quota`] together with a request-time quota.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct UsageLimits {
-    /// The user, client ID and byte-rate quotas.
-    pub quota: Quota,
-    /// Thread time that requests may use per second on each broker.
+    /// Thread time that requests may use per second.
     pub request_time: Option<Duration>,
 }
 
-impl UsageLimits {
-    /// Whether `quota` has the same user and client ID.
-    pub fn is_of(&self, quota: &Quota) -> bool {
-        (&self.quota.user, &self.quota.client_id) == (&quota.user, &quota.client_id)
-    }
-}
-
-impl From<Quota> for UsageLimits {
-    fn from(quota: Quota) -> UsageLimits {
-        UsageLimits {
-            quota,
-            request_time: None,
-        }
+impl Quota {
+    /// Whether `other` has the same user and client ID.
+    pub fn has_entity_of(&self, other: &Quota) -> bool {
+        (&self.user, &self.client_id) == (&other.user, &other.client_id)
     }
 }
 
@@ -313,30 +296,13 @@ impl Admin {
         })
     }
 
-    /// Sets byte-rate quotas and keeps the request-time quota. If both rates are `None`, removes
-    /// all three.
+    /// Replaces all quotas of a user or client ID. Unset quotas are removed.
     ///
     /// # Errors
     /// `INVALID_ARGUMENT`.
     pub fn set_quota<'a>(&'a self, quota: &'a Quota) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let mut limits = UsageLimits::from(quota.clone());
-            if quota.produce_bytes.is_some() || quota.consume_bytes.is_some() {
-                let mut known = self.list_usage_limits().await?.into_iter();
-                let known = known.find(|entry| entry.is_of(quota));
-                limits.request_time = known.and_then(|known| known.request_time);
-            }
-            self.set_usage_limits(&limits).await
-        })
-    }
-
-    /// Replaces all quotas of a user or client ID. Unset quotas are removed.
-    ///
-    /// # Errors
-    /// See [`Admin::set_quota`].
-    pub fn set_usage_limits<'a>(&'a self, limits: &'a UsageLimits) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let quota = limits.quota.clone();
+            let quota = quota.clone();
             let request = v1::AlterQuotaRequest {
                 request_id: request_id(),
                 quota: Some(v1::Quota {
@@ -344,21 +310,10 @@ impl Admin {
                     client_id: quota.client_id,
                     produce_bytes: quota.produce_bytes,
                     consume_bytes: quota.consume_bytes,
-                    request_micros: limits.request_time.map(|time| time.as_micros() as u64),
+                    request_micros: quota.request_time.map(|time| time.as_micros() as u64),
                 }),
             };
             call!(self, "AlterQuota", alter_quota, request).map(drop)
-        })
-    }
-
-    /// Lists all byte-rate quotas.
-    ///
-    /// # Errors
-    /// The request fails or times out.
-    pub fn list_quotas(&self) -> BoxFuture<'_, Result<Vec<Quota>>> {
-        Box::pin(async move {
-            let limits = self.list_usage_limits().await?.into_iter();
-            Ok(limits.map(|limits| limits.quota).collect())
         })
     }
 
@@ -366,19 +321,17 @@ impl Admin {
     ///
     /// # Errors
     /// The request fails or times out.
-    pub fn list_usage_limits(&self) -> BoxFuture<'_, Result<Vec<UsageLimits>>> {
+    pub fn list_quotas(&self) -> BoxFuture<'_, Result<Vec<Quota>>> {
         Box::pin(async move {
             let response = call!(self, "ListQuotas", list_quotas, v1::ListQuotasRequest {})?;
-            let limits = response.quotas.into_iter().map(|proto| UsageLimits {
-                quota: Quota {
-                    user: proto.user,
-                    client_id: proto.client_id,
-                    produce_bytes: proto.produce_bytes,
-                    consume_bytes: proto.consume_bytes,
-                },
+            let quotas = response.quotas.into_iter().map(|proto| Quota {
+                user: proto.user,
+                client_id: proto.client_id,
+                produce_bytes: proto.produce_bytes,
+                consume_bytes: proto.consume_bytes,
                 request_time: proto.request_micros.map(Duration::from_micros),
             });
-            Ok(limits.collect())
+            Ok(quotas.collect())
         })
     }
 

@@ -1,7 +1,5 @@
 //! [`Admin`] support for restore points.
 
-use std::collections::BTreeMap;
-
 use futures::future::BoxFuture;
 use timberline_proto::v1;
 
@@ -14,7 +12,7 @@ pub const BACKUP_LEVEL: u32 = timberline_proto::levels::BACKUP_LEVEL;
 pub const VERIFIED_BACKUP_LEVEL: u32 = timberline_proto::levels::VERIFIED_BACKUP_LEVEL;
 
 /// The state of a whole cluster at one moment.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RestorePoint {
     /// Counts the cluster's points.
@@ -26,10 +24,14 @@ pub struct RestorePoint {
     /// When all its objects were last found, in Unix milliseconds. This and the following fields
     /// require [`VERIFIED_BACKUP_LEVEL`], and a [`Restore`](crate::Restore) omits them.
     pub verified_ms: Option<i64>,
-    /// Whether the point is known to lack an object.
-    pub damaged: bool,
+    /// What the point is known to lack.
+    pub damage: Option<String>,
+    /// The URLs of the other clusters whose objects the point needs.
+    pub sources: Vec<String>,
     /// Whether a rollback has undone what the point shows.
     pub abandoned: bool,
+    /// When that happened, in Unix milliseconds.
+    pub abandoned_ms: Option<i64>,
 }
 
 pub(crate) fn point_of(point: Option<v1::RestorePoint>) -> RestorePoint {
@@ -39,8 +41,10 @@ pub(crate) fn point_of(point: Option<v1::RestorePoint>) -> RestorePoint {
         time_ms: point.time_ms,
         pinned: point.pinned,
         verified_ms: point.verified_ms,
-        damaged: !point.damage.is_empty(),
+        damage: non_empty(point.damage),
+        sources: point.sources,
         abandoned: point.abandoned,
+        abandoned_ms: point.abandoned_ms,
     }
 }
 
@@ -54,12 +58,6 @@ pub struct RestorePoints {
     pub url: String,
     /// Why no points are taken, or why the last attempt failed.
     pub problem: Option<String>,
-    /// What the damaged points lack, by number.
-    pub damage: BTreeMap<u64, String>,
-    /// The URLs of the other clusters whose objects a point needs, by number.
-    pub sources: BTreeMap<u64, Vec<String>>,
-    /// When the abandoned points were abandoned, in Unix milliseconds, by number.
-    pub abandoned_ms: BTreeMap<u64, i64>,
 }
 
 /// The result of checking a restore point.
@@ -120,19 +118,7 @@ impl Admin {
                 list_restore_points,
                 v1::ListRestorePointsRequest {}
             );
-            let (mut damage, mut sources) = (BTreeMap::new(), BTreeMap::new());
-            for point in &response.points {
-                damage.extend(non_empty(point.damage.clone()).map(|what| (point.number, what)));
-                if !point.sources.is_empty() {
-                    sources.insert(point.number, point.sources.clone());
-                }
-            }
             Ok(RestorePoints {
-                damage,
-                sources,
-                abandoned_ms: (response.points.iter())
-                    .filter_map(|point| Some((point.number, point.abandoned_ms?)))
-                    .collect(),
                 points: response
                     .points
                     .into_iter()

@@ -158,26 +158,11 @@ impl Admin {
         })
     }
 
-    /// Balances replicas across brokers. Returns no operation with `validate_only` or if already
-    /// balanced.
+    /// Balances replicas across brokers, or with `validate_only` only plans the moves.
     ///
     /// # Errors
     /// The request fails or times out.
-    pub fn balance(
-        &self,
-        validate_only: bool,
-    ) -> BoxFuture<'_, Result<(Option<Operation>, Vec<ReplicaMove>)>> {
-        Box::pin(async move {
-            let plan = self.balance_with_plan(validate_only).await?;
-            Ok((plan.operation, plan.moves))
-        })
-    }
-
-    /// Like [`Admin::balance`], but also returns the expected effect.
-    ///
-    /// # Errors
-    /// The request fails or times out.
-    pub fn balance_with_plan(&self, validate_only: bool) -> BoxFuture<'_, Result<BalancePlan>> {
+    pub fn balance(&self, validate_only: bool) -> BoxFuture<'_, Result<BalancePlan>> {
         Box::pin(async move {
             let request = v1::BalanceRequest {
                 request_id: request_id(),

@@ -77,39 +77,17 @@ impl Admin {
         group: &'a str,
         with_lag: bool,
     ) -> BoxFuture<'a, Result<GroupDescription>> {
-        Box::pin(async move { Ok(self.request_description(group, with_lag).await?.into()) })
-    }
-
-    /// Like [`Admin::describe_group`] with the lag. Also returns whether the description omits
-    /// topics that the caller may not describe, so that the total lag is unknown.
-    ///
-    /// # Errors
-    /// `UNKNOWN_GROUP`.
-    pub fn describe_group_lag<'a>(
-        &'a self,
-        group: &'a str,
-    ) -> BoxFuture<'a, Result<(GroupDescription, bool)>> {
         Box::pin(async move {
-            let response = self.request_description(group, true).await?;
-            let has_hidden_topics = response.has_hidden_topics;
-            Ok((response.into(), has_hidden_topics))
+            let request = v1::DescribeGroupRequest {
+                group_id: group.to_owned(),
+                no_lag: !with_lag,
+            };
+            let send = |connection: Connection| {
+                let request = request.clone();
+                async move { connection.group().describe_group(request).await }
+            };
+            Ok(self.client.call("DescribeGroup", send).await?.into())
         })
-    }
-
-    async fn request_description(
-        &self,
-        group: &str,
-        with_lag: bool,
-    ) -> Result<v1::DescribeGroupResponse> {
-        let request = v1::DescribeGroupRequest {
-            group_id: group.to_owned(),
-            no_lag: !with_lag,
-        };
-        let send = |connection: Connection| {
-            let request = request.clone();
-            async move { connection.group().describe_group(request).await }
-        };
-        self.client.call("DescribeGroup", send).await
     }
 
     /// Returns a group's committed offsets, for all topics if `topics` is empty. Later calls never

@@ -15,7 +15,7 @@ use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::types::{BrokerStatus, ClusterStatus};
 
-/// The cluster's state and the problems that its brokers report. Maps are keyed by broker ID.
+/// The cluster's state and the problems that its brokers report.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct ClusterHealth {
@@ -23,16 +23,10 @@ pub struct ClusterHealth {
     pub status: ClusterStatus,
     /// The broker that provided this view of the cluster.
     pub answered_by: Option<i32>,
-    /// The reasons that running brokers are not ready, such as a stuck thread, by broker ID.
-    pub not_ready: BTreeMap<i32, String>,
-    /// Human-readable warnings about each broker's host, addresses, certificate or failing tasks.
-    pub warnings: BTreeMap<i32, Vec<String>>,
-    /// Live brokers that did not respond to this client at their advertised addresses.
+    /// Live brokers that did not respond to this client at their advertised addresses, by ID.
     pub silent: BTreeMap<i32, Error>,
     /// What makes the cluster unhealthy, most severe first.
     pub problems: Vec<HealthProblem>,
-    /// The background tasks of each broker that reports them.
-    pub tasks: BTreeMap<i32, Vec<TaskStatus>>,
     /// The responses from which the problems are derived.
     view: v1::ClusterInfoResponse,
 }
@@ -67,7 +61,7 @@ pub enum TaskState {
     Unknown,
 }
 
-fn task_status(task: v1::TaskStatus) -> TaskStatus {
+pub(crate) fn task_status(task: v1::TaskStatus) -> TaskStatus {
     let state = match task.state() {
         v1::TaskState::NotRun => TaskState::NotRun,
         v1::TaskState::Working => TaskState::Working,
@@ -109,22 +103,8 @@ impl ClusterHealth {
         states.any(|state| state.broker.broker_id == id)
     }
 
-    fn add(&mut self, mut state: v1::BrokerStatus) {
-        let id = id_of(&state);
-        let tasks = std::mem::take(&mut state.tasks);
-        if !tasks.is_empty() {
-            self.tasks
-                .insert(id, tasks.into_iter().map(task_status).collect());
-        }
+    fn add(&mut self, state: v1::BrokerStatus) {
         self.view.brokers.push(state.clone());
-        let not_ready = std::mem::take(&mut state.not_ready);
-        if !not_ready.is_empty() {
-            self.not_ready.insert(id, not_ready);
-        }
-        let warnings = std::mem::take(&mut state.warnings);
-        if !warnings.is_empty() {
-            self.warnings.insert(id, warnings);
-        }
         self.status.brokers.push(BrokerStatus::from(state));
     }
 }
@@ -175,7 +155,7 @@ impl Admin {
         })
     }
 
-    /// Like [`cluster_info`](Self::cluster_info), but includes warnings. Contacts every live
+    /// Like [`cluster_info`](Self::cluster_info), but also finds the problems. Contacts every live
     /// broker, including the bootstrap broker, at its advertised address.
     ///
     /// # Errors

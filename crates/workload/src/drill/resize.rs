@@ -33,12 +33,12 @@ impl Harness<'_> {
         };
         let grown = Instant::now();
         let joined = self.grow(&racks).await?;
-        let (operation, moves) = self.client.admin().balance(false).await?;
-        wait_done(&self.client, "the balancing", operation).await?;
+        let plan = self.client.admin().balance(false).await?;
+        wait_done(&self.client, "the balancing", plan.operation).await?;
         notify(DrillEvent::Grown {
             round,
             brokers: joined.clone(),
-            moves: moves.len(),
+            moves: plan.moves.len(),
             elapsed: grown.elapsed(),
         });
         let initial_brokers_leave = leaving.is_some();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use timberline_broker::BrokerConfig;
 use timberline_broker::config::AccessMode;
-use timberline_client::{Acl, AclOperation, AclResource, Admin, ClientOptions, Quota, UsageLimits};
+use timberline_client::{Acl, AclOperation, AclResource, Admin, ClientOptions, Quota};
 use timberline_kafka::Code;
 use timberline_kafka::messages::{
     alter_client_quotas, alter_user_scram_credentials, consumer_group_heartbeat, delete_topics,
@@ -415,14 +415,14 @@ async fn setting_a_byte_quota_keeps_the_request_quota() {
         user: Some("ann".to_owned()),
         ..Quota::default()
     };
-    let mut limits = UsageLimits::from(quota.clone());
-    limits.request_time = Some(Duration::from_millis(200));
-    admin.set_usage_limits(&limits).await.unwrap();
+    quota.request_time = Some(Duration::from_millis(200));
     quota.produce_bytes = Some(1000);
     admin.set_quota(&quota).await.unwrap();
-    limits.quota = quota.clone();
-    assert_eq!(admin.list_usage_limits().await.unwrap(), [limits]);
+    assert_eq!(admin.list_quotas().await.unwrap(), [quota.clone()]);
     quota.produce_bytes = None;
+    admin.set_quota(&quota).await.unwrap();
+    assert_eq!(admin.list_quotas().await.unwrap(), [quota.clone()]);
+    quota.request_time = None;
     admin.set_quota(&quota).await.unwrap();
     assert_eq!(admin.list_quotas().await.unwrap(), []);
 }

@@ -128,6 +128,8 @@ pub struct GroupDescription {
     pub members: Vec<GroupMember>,
     /// Every partition that is assigned or has a committed offset.
     pub partitions: Vec<GroupPartition>,
+    /// Whether topics that the caller may not describe are omitted, so that the total lag is unknown.
+    pub has_hidden_topics: bool,
 }
 
 impl From<v1::DescribeGroupResponse> for GroupDescription {
@@ -137,6 +139,7 @@ impl From<v1::DescribeGroupResponse> for GroupDescription {
             group: received.group_id,
             assignor: received.assignor,
             epoch: received.group_epoch,
+            has_hidden_topics: received.has_hidden_topics,
             coordinator_id: received.coordinator_id,
             members: received
                 .members

@@ -408,7 +408,7 @@ impl Harness<'_> {
         let id = self.cluster.join(rack.as_deref())?;
         self.cluster.wait_ready(START_TIMEOUT).await?;
         let admin = self.client.admin();
-        let (balanced, _) = admin.balance(false).await?;
+        let balanced = admin.balance(false).await?.operation;
         wait_done(&self.client, "the balancing", balanced).await?;
         let leaving = admin.decommission_broker(id, false).await?;
         wait_done(&self.client, "the decommissioning", leaving).await?;

@@ -38,10 +38,10 @@ async fn write(cluster: &Cluster, topic: &str, partition: i32) -> Result<i64, Ap
 
 async fn await_warning(admin: &Admin, part: &str) {
     until(part, async || {
-        let warnings = admin.cluster_health().await.ok()?.warnings;
-        warnings
-            .into_values()
-            .flatten()
+        let brokers = admin.cluster_health().await.ok()?.status.brokers;
+        brokers
+            .into_iter()
+            .flat_map(|state| state.warnings)
             .find(|text| text.contains(part))
     })
     .await;
@@ -192,11 +192,11 @@ async fn an_offline_broker_is_named_by_dry_runs_and_operations() {
         error.to_string().contains("no other active broker online"),
         "{error}"
     );
-    let plan = admin.balance_with_plan(true).await.unwrap();
+    let plan = admin.balance(true).await.unwrap();
     assert_eq!(plan.obstacle.as_deref(), Some("broker 4 is offline"));
     let balance = async || {
         admin
-            .balance_with_plan(false)
+            .balance(false)
             .await
             .unwrap()
             .operation

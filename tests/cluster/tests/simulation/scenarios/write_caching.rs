@@ -85,7 +85,11 @@ async fn caching_warnings(cluster: &Cluster) -> Vec<String> {
         .cluster_health()
         .await
         .unwrap();
-    let warnings = health.warnings.into_values().flatten();
+    let warnings = health
+        .status
+        .brokers
+        .into_iter()
+        .flat_map(|state| state.warnings);
     warnings
         .filter(|text| text.contains("write.caching"))
         .collect()

@@ -54,7 +54,8 @@ pub(super) async fn run(context: &Context) {
         history.complete(write).await;
     }
     retry("the topic is compacted", async || {
-        let (_, status) = context.admin.describe_compaction(TOPIC).await?;
+        let states = context.admin.describe_topic(TOPIC).await?.partitions;
+        let status = Vec::from_iter(states.iter().filter_map(|state| state.compaction));
         ensure(
             status
                 .iter()
@@ -84,7 +85,8 @@ async fn evict(context: &Context, end: i64) {
         .configure(TOPIC, "remote.storage.enable", "true")
         .await;
     retry("the compacted records are evicted", async || {
-        let tier = context.admin.describe_storage(TOPIC).await?.tier;
+        let states = context.admin.describe_topic(TOPIC).await?.partitions;
+        let tier = Vec::from_iter(states.into_iter().filter_map(|state| state.tier));
         ensure(
             tier.iter().any(|status| status.local_start_offset >= end),
             &tier,

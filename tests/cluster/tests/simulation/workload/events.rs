@@ -81,7 +81,8 @@ pub(super) async fn follow(context: &Context, history: &History) {
 
 async fn check_tier(context: &Context) {
     let evicted = retry("records are evicted", async || {
-        let tier = context.admin.describe_storage(TOPIC).await?.tier;
+        let states = context.admin.describe_topic(TOPIC).await?.partitions;
+        let tier = Vec::from_iter(states.into_iter().filter_map(|state| state.tier));
         let evicted = tier
             .iter()
             .filter(|status| status.local_start_offset > 0 && status.pending_bytes == 0);

@@ -51,10 +51,7 @@ pub(super) async fn run(context: &Context) {
         admin.undrain_broker(broker).await
     })
     .await;
-    let plan = retry("balancing begins", async || {
-        admin.balance_with_plan(false).await
-    })
-    .await;
+    let plan = retry("balancing begins", async || admin.balance(false).await).await;
     if let Some(balance) = plan.operation
         && let Some(topics) = outcome(admin, balance).await
     {

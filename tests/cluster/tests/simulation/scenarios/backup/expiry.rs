@@ -121,7 +121,10 @@ async fn discarding_the_points_frees_all_that_no_pin_keeps() {
     }];
     site.admin.trim("pinned", &all, false).await.unwrap();
     assert!(site.objects(".seg").len() > kept.len() + 2);
-    assert_eq!(site.admin.discard_restore_points().await.unwrap(), [point]);
+    assert_eq!(
+        site.admin.discard_restore_points().await.unwrap(),
+        std::slice::from_ref(&point)
+    );
     let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
     loop {
         let (segments, points) = (site.objects(".seg"), site.objects(".point"));
@@ -166,7 +169,10 @@ async fn a_discard_keeps_the_point_of_a_restore_only_until_its_topic_is_deleted(
     // The copy then never ends.
     std::fs::remove_file(&site.objects(".seg")[0]).unwrap();
     site.restore_topic("t", "copy", &point).await;
-    assert_eq!(site.admin.discard_restore_points().await.unwrap(), [point]);
+    assert_eq!(
+        site.admin.discard_restore_points().await.unwrap(),
+        std::slice::from_ref(&point)
+    );
     site.admin.delete_topic("copy", false).await.unwrap();
     assert_eq!(site.admin.discard_restore_points().await.unwrap(), []);
 }
@@ -320,8 +326,8 @@ async fn an_object_that_fills_a_gap_completes_a_restore_and_stays_for_later_poin
     site.create("t", &tiered).await;
     site.write("t", 0..16).await;
     let status = async |site: &Site| {
-        let mut storage = site.admin.describe_storage("t").await.ok()?;
-        storage.tier.pop()
+        let mut topic = site.admin.describe_topic("t").await.ok()?;
+        topic.partitions.pop()?.tier
     };
     let is_evicted = async || (status(&site).await?.local_start_offset == 15).then_some(());
     until("the eviction", is_evicted).await;
@@ -403,7 +409,8 @@ async fn a_trim_of_restored_records_does_not_delete_later_evicted_ones() {
     site.until_copied().await;
     site.write("copy", 12..36).await;
     until("the eviction", async || {
-        let status = site.admin.describe_storage("copy").await.ok()?.tier.pop()?;
+        let mut topic = site.admin.describe_topic("copy").await.ok()?;
+        let status = topic.partitions.pop()?.tier?;
         (status.local_start_offset >= 25).then_some(())
     })
     .await;

@@ -391,8 +391,8 @@ async fn end_compaction(site: Site) {
     until("the compaction", is_compacted).await;
     // Readers see the result of a pass before it has ended.
     until("the end of the pass", async || {
-        let storage = site.admin.describe_storage("t").await.ok()?;
-        (!storage.compaction.first()?.pending).then_some(())
+        let topic = site.admin.describe_topic("t").await.ok()?;
+        (!topic.partitions.first()?.compaction?.pending).then_some(())
     })
     .await;
     set("cleanup.policy", "delete").await;

@@ -98,7 +98,7 @@ async fn a_rollback_restores_topics_and_positions_and_can_be_undone() {
         site.point(false).await;
         tokio::time::sleep(Duration::from_millis(1_500)).await;
     }
-    for point in [good, bad] {
+    for point in [&good, &bad] {
         let report = site.admin.verify_restore_point(point.number, true).await;
         assert_eq!(report.unwrap().damage, []);
     }
@@ -182,7 +182,7 @@ async fn a_rollback_from_a_copy_of_the_directory_keeps_the_later_points_apart() 
         tokio::time::sleep(Duration::from_millis(1_500)).await;
     }
     let listed = site.admin.list_restore_points().await.unwrap();
-    let first = listed.points[0];
+    let first = &listed.points[0];
     assert_eq!(
         (first.number, first.pinned, first.abandoned),
         (pinned.number, true, true)

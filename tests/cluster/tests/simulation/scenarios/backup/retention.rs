@@ -83,7 +83,8 @@ impl Site {
     /// Returns the number of segment objects, once the records below `offset` are evicted.
     pub(super) async fn until_evicted(&self, topic: &str, offset: i64) -> i64 {
         until("the eviction", async || {
-            let status = self.admin.describe_storage(topic).await.ok()?.tier.pop()?;
+            let mut topic = self.admin.describe_topic(topic).await.ok()?;
+            let status = topic.partitions.pop()?.tier?;
             (status.local_start_offset >= offset).then_some(status.remote_segments)
         })
         .await

@@ -6,6 +6,11 @@ use timberline_client::{RestorePoints, RestoreRequest};
 
 use super::*;
 
+fn damage_of<'a>(listed: &'a RestorePoints, point: &RestorePoint) -> Option<&'a str> {
+    let point = listed.points.iter().find(|at| at.number == point.number)?;
+    point.damage.as_deref()
+}
+
 impl Site {
     async fn verifying(brokers: i32) -> Site {
         Site::start(brokers, |config| {
@@ -26,11 +31,11 @@ impl Site {
     async fn until_replaced(&self, point: &RestorePoint) -> RestorePoint {
         let is_replaced = |listed: &RestorePoints| {
             let newest = listed.points.last().unwrap();
-            listed.damage.contains_key(&point.number)
-                && !newest.damaged
+            damage_of(listed, point).is_some()
+                && newest.damage.is_none()
                 && newest.verified_ms.is_some()
         };
-        *self.until_listed(is_replaced).await.points.last().unwrap()
+        self.until_listed(is_replaced).await.points.pop().unwrap()
     }
 
     async fn until_warning(&self, text: &str, is_expected: bool) {
@@ -79,15 +84,11 @@ async fn corruption_that_a_deep_check_finds_stays_reported_until_the_object_is_p
     let repaired = site.until_replaced(&point).await;
     let is_later =
         |listed: &RestorePoints| listed.points.last().unwrap().verified_ms > repaired.verified_ms;
-    assert!(
-        site.until_listed(is_later)
-            .await
-            .damage
-            .contains_key(&point.number)
-    );
+    assert!(damage_of(&site.until_listed(is_later).await, &point).is_some());
     site.until_warning("the pinned restore point", true).await;
     std::fs::write(&path, intact).unwrap();
-    site.until_listed(|listed| listed.damage.is_empty()).await;
+    site.until_listed(|listed| listed.points.iter().all(|point| point.damage.is_none()))
+        .await;
     site.until_warning("the pinned restore point", false).await;
 }
 
@@ -104,7 +105,7 @@ async fn a_point_without_evicted_records_does_not_count() {
     site.point(false).await;
     std::fs::remove_file(site.objects(".seg").remove(0)).unwrap();
     site.until_warning("the newest restore point", true).await;
-    let later = async || site.point(false).await.damaged.then_some(());
+    let later = async || site.point(false).await.damage.map(drop);
     until("a new point is damaged from the start", later).await;
     let (_, metrics) = site.cluster.at(1).http("/metrics").await;
     assert!(!metrics.contains("timberline_backup_damaged_points 0\n"));
@@ -134,15 +135,19 @@ async fn a_new_point_inherits_the_corruption_of_every_topic() {
     }
     let report = site.admin.verify_restore_point(point.number, true).await;
     assert!(report.unwrap().damage.len() >= 2);
-    site.until_listed(|listed| listed.damage.contains_key(&point.number))
+    site.until_listed(|listed| damage_of(listed, &point).is_some())
         .await;
     let later = site.point(false).await;
     let listed = site.admin.list_restore_points().await.unwrap();
-    assert!(listed.damage[&later.number].starts_with("several partitions"));
+    assert!(
+        damage_of(&listed, &later)
+            .unwrap()
+            .starts_with("several partitions")
+    );
     site.kill().await;
     site.restart().await;
     site.admin.delete_topic("a", false).await.unwrap();
-    assert!(site.point(false).await.damaged);
+    assert!(site.point(false).await.damage.is_some());
 }
 
 #[apply(scenario!)]
@@ -222,9 +227,10 @@ async fn wait_for_a_point_after_the_copy(mut target: Site) {
     request.number = Some(2);
     target.admin.restore_cluster(request).await.unwrap();
     let early = target.point(true).await;
-    let sources = target.admin.list_restore_points().await.unwrap().sources;
+    let listed = target.admin.list_restore_points().await.unwrap().points;
     if target.cluster.at(1).config.cluster.founding_level >= 10 {
-        assert!(sources[&early.number][0].starts_with(&source.request().url));
+        let point = listed.iter().find(|at| at.number == early.number).unwrap();
+        assert!(point.sources[0].starts_with(&source.request().url));
     }
 
     std::fs::write(&path, intact).unwrap();

@@ -147,11 +147,15 @@ async fn a_switchover_and_its_return_carry_records_offsets_and_acls() {
     // The first cluster's points expire, except the one that the second has continued from.
     sleep(Duration::from_secs(30)).await;
     let health = first.admin.cluster_health().await.unwrap();
-    let mut warnings = health.warnings.values().flatten();
+    let mut warnings = health
+        .status
+        .brokers
+        .iter()
+        .flat_map(|state| &state.warnings);
     assert!(
         warnings.all(|text| text.contains("in memory") || text.contains("ACLs")),
         "{:?}",
-        health.warnings
+        health.status.brokers
     );
     let listed = first.admin.list_transactions("", None).await.unwrap();
     assert_eq!((listed.transactions.len(), listed.errors.len()), (1, 0));
@@ -203,8 +207,8 @@ async fn a_switchover_to_a_standby_that_is_behind_leaves_the_primary_writable() 
         behind.problems[0].starts_with("a failover would lose 9"),
         "{behind:?}"
     );
-    let kept = primary.admin.list_restore_points().await.unwrap().points[0];
-    assert_eq!(kept.number, behind.verified_point.unwrap().number);
+    let kept = primary.admin.list_restore_points().await.unwrap().points;
+    assert_eq!(kept[0].number, behind.verified_point.unwrap().number);
     primary.lag_ms.set(Some(0));
     assert_eq!(
         standby.until_ready(RoleState::Standby).await.cancellation,

@@ -114,17 +114,18 @@ impl Tiered {
     ) -> (i64, TierStatus) {
         let mut last = String::new();
         until(what, async || {
-            let storage = self.admin.describe_storage("t").await;
-            let seen = format!("{:?}", storage.as_ref().map(|storage| &storage.tier));
+            let topic = self.admin.describe_topic("t").await;
+            let seen = format!("{:?}", topic.as_ref().map(|topic| &topic.partitions));
             if std::mem::replace(&mut last, seen) != last {
                 eprintln!("waiting for {what}: {last}");
             }
-            let mut storage = storage.ok()?;
-            let start = storage.description.partitions.first()?.log_start_offset;
-            storage
-                .tier
-                .retain(|status| status.partition == 0 && holds(start, status));
-            Some((start, storage.tier.pop()?))
+            let state = topic
+                .ok()?
+                .partitions
+                .into_iter()
+                .find(|state| state.partition == 0)?;
+            let (start, status) = (state.log_start_offset, state.tier?);
+            holds(start, &status).then_some((start, status))
         })
         .await
     }
