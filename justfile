@@ -122,4 +122,3 @@ long *WORDS:
 proto:
     cargo run --manifest-path crates/proto/generate/Cargo.toml
 
-alias weeks := soak

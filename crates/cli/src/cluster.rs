@@ -168,12 +168,12 @@ fn racks_of(status: &ClusterStatus) -> Vec<Rack<'_>> {
         brokers.push(broker.broker_id);
     }
     let rack = |(name, brokers): (Option<_>, _)| {
-        let fragile = status.fragile.iter();
-        let of_rack = fragile.filter(|fragile| fragile.rack.as_deref() == name);
+        let critical = status.critical_racks.iter();
+        let of_rack = critical.filter(|critical| critical.rack.as_deref() == name);
         Rack {
             name,
             brokers,
-            at_risk: of_rack.map(|fragile| fragile.partitions).sum(),
+            at_risk: of_rack.map(|critical| critical.partitions).sum(),
         }
     };
     racks.into_iter().map(rack).collect()

@@ -67,7 +67,6 @@ enum DrillCommand {
     Metadata(metadata::MetadataArgs),
     Damage(damage::DamageArgs),
     SlowLink(slow_link::SlowLinkArgs),
-    #[command(alias = "weeks")]
     Soak(soak::SoakArgs),
     Transactions(transactions::TransactionsArgs),
     Queue(queue::QueueArgs),

@@ -37,7 +37,7 @@ struct ListArgs {
     #[arg(add = ArgValueCandidates::new(topics))]
     topic: Option<String>,
     /// Show only partitions that are leaderless, under-replicated or being reassigned.
-    #[arg(long, alias = "troubled")]
+    #[arg(long)]
     unhealthy: bool,
     #[command(flatten)]
     common: AdminArgs,

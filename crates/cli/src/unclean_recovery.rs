@@ -232,8 +232,7 @@ fn survivors_value(recovery: &ForcedRecovery) -> Value {
             "end_offset": entry.end_offset,
             "bytes": entry.bytes,
             "chain": format!("{:016x}", entry.chain),
-            "unverified": entry.unproven,
-            "unproven": entry.unproven,
+            "unverified": entry.unverified,
             "damaged_ranges": entry.damaged_ranges,
             "checked_index": entry.checked_index,
         })
@@ -265,7 +264,7 @@ fn recovery_text(name: &str, recovery: &ForcedRecovery, done: bool) -> String {
             true => "all".to_owned(),
             false => format!("to {}", entry.checked_index),
         };
-        let fate = match (entry.broker_id == *taken, entry.unproven.as_str()) {
+        let fate = match (entry.broker_id == *taken, entry.unverified.as_str()) {
             (true, "") => "goes on",
             (true, _) => "selected, although its last records may be lost",
             (false, "") => "retired",
@@ -439,7 +438,6 @@ fn replica_value(entry: &MetadataReplica) -> Value {
             "grpc": known.grpc,
             "votes": known.votes,
             "abandoned": known.given_up,
-            "given_up": known.given_up,
         })
     };
     json!({
@@ -453,7 +451,6 @@ fn replica_value(entry: &MetadataReplica) -> Value {
         "commit_index": entry.commit_index,
         "chain": format!("{:016x}", entry.chain),
         "unverified": entry.unproven,
-        "unproven": entry.unproven,
         "topics": entry.topics,
         "partitions": entry.partitions,
         "brokers": entry.brokers.iter().map(broker).collect::<Vec<_>>(),

@@ -98,7 +98,7 @@ pub(crate) fn value(report: &VerifyReport) -> Value {
                 "bytes": log.bytes,
                 "log_start_offset": log.log_start,
                 "next_offset": log.next_offset,
-                "unproven_bytes": log.unverified_bytes,
+                "unverified_bytes": log.unverified_bytes,
             })
         })
         .collect();

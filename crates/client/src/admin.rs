@@ -38,8 +38,8 @@ use crate::options::Isolation;
 
 pub use crate::operations::{
     BalancePlan, BrokerState, CanStop, CopyEstimate, CriticalRack, DiskEstimate, ForcedRecovery,
-    FragileRack, LeaderMove, Operation, OperationKind, OperationState, PartitionAtRisk,
-    Reassignment, ReplicaMove, SurvivingReplica,
+    LeaderMove, Operation, OperationKind, OperationState, PartitionAtRisk, Reassignment,
+    ReplicaMove, SurvivingReplica,
 };
 pub use crate::types::{
     BrokerInfo, BrokerStatus, ClusterInfo, ClusterStatus, CompactionStatus, ConfigChange,

@@ -246,7 +246,7 @@ pub struct PartitionAtRisk {
 
 /// A rack whose loss would leave partitions without a majority.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FragileRack {
+pub struct CriticalRack {
     /// The rack, or `None` for a single broker without a rack.
     pub rack: Option<String>,
     /// The broker, if it has no rack.
@@ -254,9 +254,6 @@ pub struct FragileRack {
     /// The number of affected partitions.
     pub partitions: i32,
 }
-
-/// A rack whose loss would leave partitions without a majority. Alias of [`FragileRack`].
-pub type CriticalRack = FragileRack;
 
 impl From<v1::Operation> for Operation {
     fn from(wire: v1::Operation) -> Operation {
@@ -334,9 +331,9 @@ impl From<v1::CanStopResponse> for CanStop {
     }
 }
 
-impl From<v1::FragileRack> for FragileRack {
-    fn from(wire: v1::FragileRack) -> FragileRack {
-        FragileRack {
+impl From<v1::FragileRack> for CriticalRack {
+    fn from(wire: v1::FragileRack) -> CriticalRack {
+        CriticalRack {
             rack: Some(wire.rack).filter(|rack| !rack.is_empty()),
             broker_id: wire.broker_id,
             partitions: wire.partitions,
@@ -369,7 +366,7 @@ pub struct SurvivingReplica {
     /// The hash chain over all entries.
     pub chain: u64,
     /// Why the replica cannot be used for recovery; empty if it can.
-    pub unproven: String,
+    pub unverified: String,
     /// The number of damaged offset ranges.
     pub damaged_ranges: i32,
     /// The index up to which entries were read and verified.
@@ -411,7 +408,7 @@ impl From<v1::ForceRecoverPartitionResponse> for ForcedRecovery {
             end_offset: survivor.end_offset,
             bytes: survivor.bytes,
             chain: survivor.chain,
-            unproven: survivor.unproven,
+            unverified: survivor.unproven,
             damaged_ranges: survivor.damaged_ranges,
             checked_index: survivor.checked_index,
         });

@@ -8,7 +8,7 @@ use timberline_proto::v1;
 
 use crate::admin::health::{TaskStatus, task_status};
 use crate::ids::TopicId;
-use crate::operations::{BrokerState, FragileRack};
+use crate::operations::{BrokerState, CriticalRack};
 
 /// The cluster and its brokers, as clients see them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub struct ClusterStatus {
     /// rack counts as its own rack.
     pub rack_loss_survivable: bool,
     /// The racks whose loss would leave a partition without a majority.
-    pub fragile: Vec<FragileRack>,
+    pub critical_racks: Vec<CriticalRack>,
     /// Brokers whose host clock differs from cluster time by seconds or more.
     pub clocks_off: Vec<i32>,
     /// The inter-broker protocol version that all brokers support; 0 for a standalone broker.
@@ -106,7 +106,7 @@ pub struct BrokerStatus {
     /// The number of producers whose state was evicted early since startup, because a partition led
     /// by this broker had too many producers. Their retries may write duplicates. The value is 0 if
     /// the last eviction was over ten minutes ago.
-    pub producers_forgotten: i64,
+    pub producers_evicted: i64,
     /// Why the running broker is not ready, such as a stuck thread.
     pub not_ready: Option<String>,
     /// Human-readable warnings about the broker's host, addresses, certificate or failing tasks.
@@ -358,7 +358,7 @@ impl From<v1::ClusterInfoResponse> for ClusterStatus {
             under_replicated: info.under_replicated,
             rack_violations: info.rack_violations,
             rack_loss_survivable: info.rack_loss_survivable,
-            fragile: info.fragile.into_iter().map(FragileRack::from).collect(),
+            critical_racks: info.fragile.into_iter().map(CriticalRack::from).collect(),
             clocks_off: info.clocks_off,
             protocol: info.protocol,
             protocol_newest: info.protocol_newest,
@@ -383,7 +383,7 @@ impl From<v1::BrokerStatus> for BrokerStatus {
             damaged_partitions: status.damaged_partitions.unwrap_or(0),
             damaged_groups: status.damaged_groups,
             unreadable_group_partitions: status.unreadable_group_partitions,
-            producers_forgotten: status.producers_forgotten,
+            producers_evicted: status.producers_forgotten,
             not_ready: Some(status.not_ready).filter(|why| !why.is_empty()),
             warnings: status.warnings,
             tasks: status.tasks.into_iter().map(task_status).collect(),

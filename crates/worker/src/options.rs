@@ -34,7 +34,7 @@ pub struct Options {
     /// Default 60 s.
     pub store_timeout: Duration,
     /// How long a partition may keep failing before the worker ends with the error. Default 5 min.
-    pub patience: Duration,
+    pub retry_timeout: Duration,
     /// Where a partition without a checkpoint starts. Default: at its first record.
     pub start: Position,
     /// Whether to resume from the newest snapshot if the checkpoint is lost. No output is lost or
@@ -58,10 +58,10 @@ macro_rules! setters {
 }
 
 impl Options {
-    /// Sets how long a partition may keep failing before the worker exits (`patience`).
+    /// Sets how long a partition may keep failing before the worker exits.
     #[must_use]
     pub fn with_retry_timeout(mut self, timeout: Duration) -> Self {
-        self.patience = timeout;
+        self.retry_timeout = timeout;
         self
     }
 
@@ -76,7 +76,7 @@ impl Options {
             cache_bytes: 256 << 20,
             output_bytes: 16 << 20,
             store_timeout: Duration::from_secs(60),
-            patience: Duration::from_secs(300),
+            retry_timeout: Duration::from_secs(300),
             start: Position::Earliest,
             adopt_snapshots: false,
             accept_added_partitions: false,
@@ -90,7 +90,6 @@ impl Options {
         cache_bytes: usize,
         output_bytes: usize,
         store_timeout: Duration,
-        patience: Duration,
         start: Position,
         adopt_snapshots: bool,
         accept_added_partitions: bool,

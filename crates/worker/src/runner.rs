@@ -55,7 +55,8 @@ pub(crate) fn run<O>(shared: &Shared<O>, io: &Io, recorder: &Recorder) -> Result
         if has_progressed {
             (failing_since, backoff) = (None, BACKOFF_MIN);
         }
-        if failing_since.get_or_insert_with(Instant::now).elapsed() >= shared.setup.options.patience
+        if failing_since.get_or_insert_with(Instant::now).elapsed()
+            >= shared.setup.options.retry_timeout
         {
             return Err(error);
         }

@@ -63,7 +63,7 @@ impl<O: 'static> Worker<O> {
     ///
     /// # Errors
     /// Permanent errors are returned immediately, and transient ones after
-    /// [`patience`](Options#structfield.patience). `INSTANCE_FENCED` means that another worker
+    /// [`retry_timeout`](Options#structfield.retry_timeout). `INSTANCE_FENCED` means that another worker
     /// started with the same instance ID.
     pub async fn run(self, client: &Client, stop: impl Future<Output = ()>) -> Result<()> {
         let Worker {

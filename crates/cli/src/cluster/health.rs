@@ -34,8 +34,8 @@ pub(super) struct HealthArgs {
 /// Counts producers recently evicted because a partition reached its producer limit.
 fn evicted_producers(status: &ClusterStatus) -> i32 {
     let brokers = status.brokers.iter();
-    let forgotten: i64 = brokers.map(|one| one.producers_forgotten).sum();
-    i32::try_from(forgotten).unwrap_or(i32::MAX)
+    let evicted: i64 = brokers.map(|one| one.producers_evicted).sum();
+    i32::try_from(evicted).unwrap_or(i32::MAX)
 }
 
 /// Broker warnings and brokers unreachable from this client, by broker ID.
@@ -155,10 +155,8 @@ pub(crate) fn value(health: &ClusterHealth) -> Value {
         "rack_loss_survivable": status.rack_loss_survivable,
         "damaged_groups": damaged,
         "producers_evicted": evicted_producers(status),
-        "producers_forgotten": evicted_producers(status),
         "unconnected": status.unconnected,
         "problems": found_problems,
-        "troubles": found_problems,
         "warnings": warnings.collect::<Vec<_>>(),
         "copy_progress": health.copy_progress().map(|at| json!({
             "done_bytes": at.done_bytes,

@@ -64,7 +64,7 @@ pub(super) async fn run(args: MetadataArgs) -> Result<(), Failure> {
     }
     let cause = format!(
         "{} incorrect responses, {} errors, {} lost, {} duplicated",
-        report.untrue, report.errors, report.lost, report.duplicated
+        report.incorrect, report.errors, report.lost, report.duplicated
     );
     Err(drill_dir.keep_for(Failure::failed(cause)))
 }
@@ -120,7 +120,7 @@ fn summary(report: &MetadataDrillReport) -> String {
             "responses checked",
             format!("{}, {}", report.answers, latencies(&report.answer_ms)),
         ),
-        ("wrong responses", report.untrue.to_string()),
+        ("wrong responses", report.incorrect.to_string()),
         ("errors", report.errors.to_string()),
         ("acknowledged", report.acknowledged.to_string()),
         ("read", report.read.to_string()),

@@ -191,7 +191,7 @@ fn one_wrong_clock_of_three_is_outvoted() {
     };
     wait_for("the cluster to tell of the clock", || {
         let health = run_command(&["cluster", "health", "-o", "json"], b"");
-        let problems = (health.code == 3).then(|| health.json()["troubles"].clone())?;
+        let problems = (health.code == 3).then(|| health.json()["problems"].clone())?;
         (problems == serde_json::json!(["1 broker whose clock is wrong"])).then_some(())
     });
     // The broker with the wrong clock queries its peers at startup and repeatedly afterwards, which

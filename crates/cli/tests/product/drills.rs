@@ -23,7 +23,7 @@ fn responses_stay_correct_while_brokers_are_killed_and_cut_off() {
     // traffic to the others is blocked.
     let report = drill(&["metadata", "-n", "2", "--topics", "2", "--seed", "3"]);
     assert_eq!(report["rounds"], 2, "{report}");
-    for nothing in ["untrue", "errors", "lost", "duplicated"] {
+    for nothing in ["incorrect", "errors", "lost", "duplicated"] {
         assert_eq!(report[nothing], 0, "{nothing}: {report}");
     }
     for counted in ["topics", "changes", "answers", "acknowledged"] {
@@ -97,7 +97,7 @@ fn an_exactly_once_pipeline_continues_after_a_failover_and_a_switchover() {
 #[test]
 #[ignore = "slow"]
 fn cluster_retains_no_state_for_departed_clients() {
-    let report = drill(&["weeks", "--days", "3", "--portion", "10", "--expiry", "2s"]);
+    let report = drill(&["soak", "--days", "3", "--portion", "10", "--expiry", "2s"]);
     let counts = report["counts"].as_object().unwrap();
     for (counted, count) in counts {
         // In a three-day run, brokers restart only for measurements.

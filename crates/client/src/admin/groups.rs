@@ -114,18 +114,6 @@ impl Admin {
         group: &'a str,
         topics: &'a [TopicSelection],
     ) -> BoxFuture<'a, Result<Vec<CommittedOffset>>> {
-        self.settled_group_offsets(group, topics)
-    }
-
-    /// The original name of [`stable_group_offsets`](Self::stable_group_offsets).
-    ///
-    /// # Errors
-    /// The same as for that method.
-    pub fn settled_group_offsets<'a>(
-        &'a self,
-        group: &'a str,
-        topics: &'a [TopicSelection],
-    ) -> BoxFuture<'a, Result<Vec<CommittedOffset>>> {
         self.fetch_group_offsets(group, topics, true)
     }
 
@@ -133,11 +121,11 @@ impl Admin {
         &'a self,
         group: &'a str,
         topics: &'a [TopicSelection],
-        settled: bool,
+        stable: bool,
     ) -> BoxFuture<'a, Result<Vec<CommittedOffset>>> {
         Box::pin(async move {
             let request = v1::FetchOffsetsRequest {
-                settled,
+                settled: stable,
                 group_id: group.to_owned(),
                 topics: topics.iter().map(selection).collect(),
             };

@@ -34,7 +34,7 @@ pub trait Database: Send + Sync + 'static {
     ///
     /// # Errors
     /// After an error, the worker retries for the duration set in
-    /// [`patience`](crate::Options#structfield.patience).
+    /// [`retry_timeout`](crate::Options#structfield.retry_timeout).
     fn checkpoint(&self, partition: i32) -> Result<Option<Checkpoint>, BoxError>;
 
     /// In one durable transaction: if the partition's checkpoint equals `previous`, replaces it

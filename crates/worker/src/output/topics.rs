@@ -55,7 +55,7 @@ impl Ledger<ProducerRecord> for TopicLedger {
             partitions: vec![self.partition],
         }];
         let admin = self.member.client.admin();
-        let offsets = admin.settled_group_offsets(&self.member.group, &selection);
+        let offsets = admin.stable_group_offsets(&self.member.group, &selection);
         Ok(self.io.wait_running(offsets)??.pop().and_then(|committed| {
             Some(Checkpoint {
                 offset: committed.offset?,

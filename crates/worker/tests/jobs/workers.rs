@@ -244,7 +244,7 @@ async fn a_failing_store_stalls_the_job_until_its_timeout() {
     let error = start(
         &broker,
         sums(),
-        options(&broker, "a").patience(Duration::from_millis(300)),
+        options(&broker, "a").with_retry_timeout(Duration::from_millis(300)),
     )
     .error()
     .await;

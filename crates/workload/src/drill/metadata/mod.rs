@@ -114,7 +114,7 @@ pub struct MetadataDrillReport {
     /// Number of responses that were checked.
     pub answers: u64,
     /// Number of responses that contradict the expected topic state.
-    pub untrue: u64,
+    pub incorrect: u64,
     /// Number of client errors and of altered, misplaced or reordered records, plus 1 if the drill
     /// did not finish.
     pub errors: u64,
@@ -139,7 +139,7 @@ pub struct MetadataDrillReport {
 impl MetadataDrillReport {
     /// Whether there were no incorrect responses, lost records, duplicates or errors.
     pub fn is_clean(&self) -> bool {
-        self.untrue == 0 && self.errors == 0 && self.lost == 0 && self.duplicated == 0
+        self.incorrect == 0 && self.errors == 0 && self.lost == 0 && self.duplicated == 0
     }
 
     fn count(&mut self, counts: &Counts) {
@@ -147,7 +147,7 @@ impl MetadataDrillReport {
             topics,
             changes,
             responses,
-            incorrect: untrue,
+            incorrect,
             errors,
             acknowledged,
             read,
@@ -158,7 +158,7 @@ impl MetadataDrillReport {
             topics,
             changes,
             answers: responses,
-            untrue,
+            incorrect,
             errors,
             acknowledged,
             read,

@@ -218,7 +218,7 @@ impl Model {
                     reported.retention_ms,
                 ),
             ];
-            let untrue = values.into_iter().find_map(|(kind, values, reported)| {
+            let incorrect = values.into_iter().find_map(|(kind, values, reported)| {
                 let reported = reported.filter(|reported| {
                     !is_possible(values, *reported, requested_at, responded_at)
                 })?;
@@ -227,8 +227,8 @@ impl Model {
                     "{topic} has {kind} {confirmed} or a later value, but {reported} was reported"
                 ))
             });
-            match untrue {
-                Some(untrue) => wrong = untrue,
+            match incorrect {
+                Some(incorrect) => wrong = incorrect,
                 None => return Ok(()),
             }
         }

@@ -184,8 +184,11 @@ impl DrillState {
                 return;
             }
         };
-        if let Err(untrue) = judged {
-            self.add_finding(FindingKind::IncorrectResponse, format!("{doing}: {untrue}"));
+        if let Err(incorrect) = judged {
+            self.add_finding(
+                FindingKind::IncorrectResponse,
+                format!("{doing}: {incorrect}"),
+            );
         }
     }
 

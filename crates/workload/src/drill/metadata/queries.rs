@@ -303,9 +303,11 @@ impl Query<'_> {
     }
 
     fn validate(&self, doing: &str, judge: impl FnOnce(&mut Model) -> Result<(), String>) {
-        if let Err(untrue) = self.notes.model(judge) {
-            self.notes
-                .add_finding(FindingKind::IncorrectResponse, format!("{doing}: {untrue}"));
+        if let Err(incorrect) = self.notes.model(judge) {
+            self.notes.add_finding(
+                FindingKind::IncorrectResponse,
+                format!("{doing}: {incorrect}"),
+            );
         }
     }
 }

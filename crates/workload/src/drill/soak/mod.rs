@@ -81,7 +81,7 @@ impl SoakOptions {
     /// Returns these options with a separate directory and ports.
     fn for_second_cluster(&self) -> SoakOptions {
         let mut options = self.clone();
-        options.cluster.dir.push("young");
+        options.cluster.dir.push("reference");
         options.cluster.base_port = None;
         options
     }
@@ -127,7 +127,7 @@ pub struct SoakReport {
     pub figures: Vec<SoakFigures>,
     /// Measurements of the week-old reference cluster; absent in short runs.
     #[serde(default)]
-    pub young: Option<SoakFigures>,
+    pub reference: Option<SoakFigures>,
     /// The checks and their results.
     pub rows: Vec<SoakRow>,
 }
@@ -184,7 +184,7 @@ async fn run_unboxed(
         bootstrap: harness.cluster.bootstrap(),
         dir: options.cluster.dir.clone(),
     });
-    let (mut figures, mut young) = (Vec::new(), None);
+    let (mut figures, mut reference) = (Vec::new(), None);
     let first = if with_times { FIRST_WEEK } else { 1 };
     for day in 1..=options.days {
         let since = Instant::now();
@@ -206,7 +206,7 @@ async fn run_unboxed(
             let mut second = Harness::start_reference_cluster(&second_options).await?;
             rested.await;
             let [old, new] = measure([&mut harness, &mut second], true).await?;
-            young = Some(new);
+            reference = Some(new);
             old
         } else {
             rested.await;
@@ -221,7 +221,7 @@ async fn run_unboxed(
     };
     let rows = verdict::evaluate(
         [first, middle, last],
-        young.as_ref(),
+        reference.as_ref(),
         harness.counts.written_twice,
     );
     Ok(SoakReport {
@@ -230,7 +230,7 @@ async fn run_unboxed(
         counts: harness.counts,
         rows,
         figures,
-        young,
+        reference,
     })
 }
 

@@ -148,18 +148,18 @@ const CHECKS: [Check; 11] = [
     time("a join, ms", |all| all.join_ms),
 ];
 
-/// Checks the three measurements against their limits. Timings are enforced only with a `young`
+/// Checks the three measurements against their limits. Timings are enforced only with a
 /// reference cluster.
 pub(super) fn evaluate(
     figures: [&SoakFigures; 3],
-    young: Option<&SoakFigures>,
+    reference: Option<&SoakFigures>,
     written_twice: u64,
 ) -> Vec<SoakRow> {
-    let with_times = young.is_some();
+    let with_times = reference.is_some();
     let row = |check: &Check| {
         let mut values = figures.map(check.value);
-        if let Some(young) = young.filter(|_| check.is_time) {
-            values[0] = (check.value)(young);
+        if let Some(reference) = reference.filter(|_| check.is_time) {
+            values[0] = (check.value)(reference);
         }
         let limit = match check.limit {
             Limit::Times(factor, _) if with_times => values[0] * factor,
