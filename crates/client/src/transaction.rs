@@ -312,25 +312,15 @@ impl Transaction<'_> {
     /// a partition was revoked or lost since its records were returned, even if it has been assigned
     /// again; or the request fails. The transaction can then only be aborted.
     pub async fn commit_offsets(&mut self, consumer: &GroupConsumer) -> Result<()> {
-        self.add_consumer_offsets(consumer, None).await
+        let request = self.required(consumer.commit_request())?;
+        let added = self.add_offsets(request).await;
+        self.required(added.and(consumer.confirm_offsets()))
     }
 
-    /// Like [`commit_offsets`](Self::commit_offsets), with explicit offsets.
-    ///
-    /// # Errors
-    /// Those of [`commit_offsets`](Self::commit_offsets), and [`Error::NotAssigned`].
-    pub async fn commit_these_offsets(
-        &mut self,
-        consumer: &GroupConsumer,
-        offsets: impl IntoIterator<Item = OffsetCommit>,
-    ) -> Result<()> {
-        let offsets = offsets.into_iter().collect();
-        self.add_consumer_offsets(consumer, Some(offsets)).await
-    }
-
-    /// Like [`commit_these_offsets`](Self::commit_these_offsets), for a task without access to the
-    /// consumer. `member` is the current value of [`GroupConsumer::membership`]. The caller must abort
-    /// the transaction if the member has lost a partition since it returned the records.
+    /// Like [`commit_offsets`](Self::commit_offsets), with explicit offsets, for a task without
+    /// access to the consumer. `member` is the current value of [`GroupConsumer::membership`]. The
+    /// caller must abort the transaction if the member has lost a partition since it returned the
+    /// records.
     ///
     /// Cancel-safe, but the offsets may have been added.
     ///
@@ -354,16 +344,6 @@ impl Transaction<'_> {
             items: offsets.into_iter().map(item).collect(),
         };
         self.required(self.add_offsets(offsets).await)
-    }
-
-    async fn add_consumer_offsets(
-        &mut self,
-        consumer: &GroupConsumer,
-        offsets: Option<Vec<OffsetCommit>>,
-    ) -> Result<()> {
-        let request = self.required(consumer.commit_request(offsets.clone()))?;
-        let added = self.add_offsets(request).await;
-        self.required(added.and(consumer.confirm_offsets(offsets.as_deref())))
     }
 
     async fn add_offsets(&self, offsets: v1::CommitRequest) -> Result<()> {

@@ -25,12 +25,6 @@ impl<'a, S: State, O> Keyed<'a, S, O> {
         self.time_ms
     }
 
-    /// The partition's watermark; `i64::MIN` at its first event. An event with a lower time is
-    /// late.
-    pub fn watermark_ms(&self) -> i64 {
-        self.scope.watermark.ms
-    }
-
     /// The key's state, if it has one.
     pub fn get(&self) -> Option<&S> {
         self.state.as_ref()

@@ -46,11 +46,8 @@ fn name(slot: &Slot) -> TopicPartition {
 }
 
 impl GroupConsumer {
-    /// Builds a transactional commit of `offsets`, or of the current positions if `None`.
-    pub(crate) fn commit_request(
-        &self,
-        offsets: Option<Vec<OffsetCommit>>,
-    ) -> Result<v1::CommitRequest> {
+    /// Builds a transactional commit of the current positions.
+    pub(crate) fn commit_request(&self) -> Result<v1::CommitRequest> {
         if self.auto_commit {
             return Err(Error::InvalidOption {
                 option: "auto_commit",
@@ -63,7 +60,7 @@ impl GroupConsumer {
             let slot = slot.ok_or_else(|| not_assigned(&entry.topic, entry.partition))?;
             Ok(entry.into_member_item(by_id(slot.topic_id)))
         };
-        let offsets = offsets.unwrap_or_else(|| self.positions());
+        let offsets = self.positions();
         let state = self.state.borrow();
         Ok(v1::CommitRequest {
             group_id: self.group.clone(),
@@ -75,30 +72,18 @@ impl GroupConsumer {
 
     /// Checks that the returned records will not be delivered again. Call it after the coordinator has
     /// accepted the offsets, because only from then on does a new assignment wait for the transaction.
-    pub(crate) fn confirm_offsets(&self, offsets: Option<&[OffsetCommit]>) -> Result<()> {
-        let abandoned = &self.abandoned.partitions;
+    pub(crate) fn confirm_offsets(&self) -> Result<()> {
         self.abandoned.is_checked.store(true, Ordering::Relaxed);
-        let confirm = |slot: &Slot, offset: i64| {
-            if slot.progress.is_unassigned.load(Ordering::Acquire)
-                || abandoned.contains(&name(slot))
-            {
+        if let Some(partition) = self.abandoned.partitions.first() {
+            return Err(reassigned(partition));
+        }
+        self.slots().iter().try_for_each(|slot| {
+            if slot.progress.is_unassigned.load(Ordering::Acquire) {
                 return Err(reassigned(&name(slot)));
             }
-            slot.has_uncommitted
-                .fetch_and(offset < slot.position, Ordering::Relaxed);
+            slot.has_uncommitted.store(false, Ordering::Relaxed);
             Ok(())
-        };
-        match (offsets, abandoned.first()) {
-            (Some(offsets), _) => offsets.iter().try_for_each(|commit| {
-                self.slot(&commit.topic, commit.partition)
-                    .map_or(Ok(()), |slot| confirm(slot, commit.offset))
-            }),
-            (None, Some(partition)) => Err(reassigned(partition)),
-            (None, None) => self
-                .slots()
-                .iter()
-                .try_for_each(|slot| confirm(slot, slot.position)),
-        }
+        })
     }
 }
 
