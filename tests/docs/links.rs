@@ -12,7 +12,9 @@ fn root() -> PathBuf {
 fn files(extensions: &[&str]) -> Vec<PathBuf> {
     let top = [
         "README.md",
+        "CHANGELOG.md",
         "CONTRIBUTING.md",
+        "SECURITY.md",
         "benches",
         "config",
         "crates",

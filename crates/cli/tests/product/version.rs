@@ -20,11 +20,11 @@ fn the_binary_the_cluster_and_the_metrics_report_one_version() {
 }
 
 #[test]
-fn the_chart_and_the_upgrade_notes_name_this_release() {
+fn the_chart_and_the_changelog_name_this_release() {
     let chart = include_str!("../../../../deploy/kubernetes/timberline/Chart.yaml");
     assert!(chart.contains(&format!("\nappVersion: \"{RELEASE}\"\n")));
-    let notes = include_str!("../../../../docs/upgrades.md");
-    assert!(notes.contains(&format!("The current version is {RELEASE}.")));
+    let changelog = include_str!("../../../../CHANGELOG.md");
+    assert!(changelog.contains(&format!("\n## {RELEASE}\n")));
 }
 
 #[test]
