@@ -45,7 +45,7 @@ pub(crate) fn load(
         ca: tls.ca_file.0.clone(),
         clients,
         hosts: hosts(config, own_host),
-        peer_names: config.peer_names().to_vec(),
+        peer_names: config.tls.peer_names.0.clone(),
         is_client: tls.peer != TlsUse::Off || canary_logs_in,
     });
     let loaded = loaded?;

@@ -30,7 +30,7 @@ pub(crate) fn warn(config: &BrokerConfig, warnings: &Warnings) {
         ),
         (
             "tls.peer_names",
-            tls.peer == TlsUse::Off && !config.peer_names().is_empty(),
+            tls.peer == TlsUse::Off && !tls.peer_names.0.is_empty(),
             "tls.peer is \"off\"",
         ),
         (

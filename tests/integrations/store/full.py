@@ -133,7 +133,7 @@ def formerly_compacted(case: Case) -> str:
 
 
 def held_point_before_level_9(case: Case) -> str:
-    cluster = case.start({**BACKUP, "cluster.founding_level": 8})
+    cluster = case.start({**BACKUP, "cluster.bootstrap_level": 8})
     case.evicted_topic(cluster, "events", 2 * MB)
     create_point(cluster)
     case.proxy.quota_bytes = 0

@@ -5,4 +5,3 @@
 mod cluster;
 mod e2e;
 mod kafka;
-mod released_types;

@@ -57,7 +57,7 @@ fn compacted_to(offset: u32, describe: impl Fn() -> CommandOutput) -> Value {
 #[test]
 fn a_cluster_that_exists_compacts_only_when_its_level_is_raised() {
     let mut broker =
-        Broker::start_with(&[&OFTEN[..], &["--set", "cluster.founding_level=4"]].concat());
+        Broker::start_with(&[&OFTEN[..], &["--set", "cluster.bootstrap_level=4"]].concat());
     broker.run(&CREATE).ok();
     broker.run(&["topic", "create", "plain"]).ok();
     broker.run_with(&["produce", "t"], "without a key\n").ok();
@@ -242,7 +242,7 @@ fn mirror_preserves_offsets_at_the_required_feature_level() {
         printed(961..1_000)
     );
 
-    let older = Broker::start_with(&["--set", "cluster.founding_level=4"]);
+    let older = Broker::start_with(&["--set", "cluster.bootstrap_level=4"]);
     older.run(&mirror).fails(
         0,
         &[

@@ -225,7 +225,7 @@ fn the_panic_of_any_task_stops_the_broker() {
 #[test]
 #[ignore = "slow"]
 fn a_feature_that_cannot_work_is_reported() {
-    let embedded = Embedded::start(|config| config.cluster.founding_level = 4);
+    let embedded = Embedded::start(|config| config.cluster.bootstrap_level = 4);
     embedded.assert_reported("backup", "requires feature level 7");
     embedded
         .run(&["topic", "create", "c", "-c", "cleanup.policy=compact"])

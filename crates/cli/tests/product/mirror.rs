@@ -70,7 +70,7 @@ fn a_mirror_that_is_killed_copies_each_record_once() {
 #[test]
 #[ignore = "slow"]
 fn killed_mirror_that_reassigns_offsets_copies_each_record_once() {
-    copy_with_kills(Broker::start_with(&["--set", "cluster.founding_level=4"]));
+    copy_with_kills(Broker::start_with(&["--set", "cluster.bootstrap_level=4"]));
 }
 
 fn copy_with_kills(target: Broker) {

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 
 /// Broker-level errors. Clients receive `ApiError`s instead.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The configuration is invalid.
     #[error(transparent)]

@@ -412,7 +412,7 @@ async fn bootstrap_cluster(
         founded_at_ms: replicas.clock.now_ms(),
         feature_level: super::level::at_bootstrap(
             &replicas.metadata.table(),
-            config.cluster.founding_level,
+            config.cluster.bootstrap_level,
         ),
         defaults: DEFAULTS,
     });

@@ -413,7 +413,7 @@ async fn removed_replicas_are_neither_listed_nor_redirected_to() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_compacted_topic_or_classic_group_raises_the_feature_level() {
     for is_group in [false, true] {
-        let cluster = Cluster::start_with(3, |config| config.cluster.founding_level = 1).await;
+        let cluster = Cluster::start_with(3, |config| config.cluster.bootstrap_level = 1).await;
         let leader = topic(&cluster, "t").await;
         let level = async || {
             cluster

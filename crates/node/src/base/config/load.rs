@@ -12,7 +12,6 @@ use super::setting::{AccessMode, TlsUse, is_host_port};
 /// A configuration error. The message names the key, its location and, for an unknown key, the
 /// closest valid one.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read the configuration {path}: {source}")]
@@ -317,7 +316,7 @@ fn apply_one(
     place: String,
 ) -> Result<(), ConfigError> {
     config
-        .set(section, schema::original_name(key), value)
+        .set(section, key, value)
         .map_err(|error| match error {
             SetError::UnknownKey => unknown(section, Some(key), place),
             SetError::Value(message) => ConfigError::Value {

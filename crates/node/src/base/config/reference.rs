@@ -13,11 +13,7 @@ pub fn reference_markdown() -> String {
     for (section, about) in schema::sections() {
         let _ = writeln!(page, "\n## `[{section}]`\n\n{about}\n");
         page.push_str("| key | kind | default | range | what it does |\n|---|---|---|---|---|\n");
-        for key in schema::keys()
-            .iter()
-            .map(Key::preferred)
-            .filter(|key| key.section == section)
-        {
+        for key in schema::keys().iter().filter(|key| key.section == section) {
             let range = key
                 .range
                 .as_ref()
@@ -41,11 +37,7 @@ pub fn default_file() -> String {
     );
     for (section, about) in schema::sections() {
         let _ = writeln!(file, "\n# {about}\n[{section}]");
-        for key in schema::keys()
-            .iter()
-            .map(Key::preferred)
-            .filter(|key| key.section == section)
-        {
+        for key in schema::keys().iter().filter(|key| key.section == section) {
             let _ = writeln!(
                 file,
                 "# {}\n{} = {}",
@@ -65,8 +57,7 @@ pub fn topic_keys() -> impl Iterator<Item = (&'static str, &'static str)> {
 /// Describes a key for terminal output. Accepts `section.key` or a bare `key`, and returns `None`
 /// for an unknown key.
 pub fn explain(name: &str) -> Option<String> {
-    let mut keys = schema::keys();
-    keys.extend(schema::keys().iter().map(Key::preferred));
+    let keys = schema::keys();
     let key: &Key = keys
         .iter()
         .find(|key| key.path() == name || key.environment() == name)

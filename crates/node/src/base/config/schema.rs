@@ -28,51 +28,7 @@ pub struct Key {
     pub documentation: String,
 }
 
-/// Keys that have an alias, as pairs of preferred name and original name. Both names are accepted.
-const ALIASES: &[(&str, &str)] = &[("bootstrap_level", "founding_level")];
-
-/// The original name of a key, which is also the name of its field.
-pub(super) fn original_name(name: &str) -> &str {
-    let alias = ALIASES.iter().find(|(preferred, _)| *preferred == name);
-    alias.map_or(name, |(_, original)| original)
-}
-
-/// Keys of released sections, whose types cannot gain a field: the key's section, its name, and the
-/// section that has its field.
-const RELOCATED: &[(&str, &str, &str)] = &[("tls", "peer_names", "kafka")];
-
-/// The section under which users know a field.
-fn section_of_field(section: &'static str, name: &str) -> &'static str {
-    let mut relocated = RELOCATED.iter();
-    let found = relocated.find(|(_, key, holder)| (*holder, *key) == (section, name));
-    found.map_or(section, |(section, ..)| section)
-}
-
-/// The section that has a key's field. `None` for the field's own path, which is no key.
-fn section_of_key<'a>(section: &'a str, name: &str) -> Option<&'a str> {
-    match RELOCATED.iter().find(|(_, key, _)| *key == name) {
-        Some((known, _, holder)) => (*known == section).then_some(holder),
-        None => Some(section),
-    }
-}
-
-impl BrokerConfig {
-    /// The value of `tls.peer_names`.
-    pub fn peer_names(&self) -> &[String] {
-        &self.kafka.peer_names.0
-    }
-}
-
 impl Key {
-    /// This key under the name that the documentation uses.
-    pub(super) fn preferred(&self) -> Key {
-        let alias = ALIASES.iter().find(|(_, original)| *original == self.name);
-        Key {
-            name: alias.map_or(self.name, |(preferred, _)| preferred),
-            ..self.clone()
-        }
-    }
-
     /// Returns the key's full name, `section.name`.
     pub fn path(&self) -> String {
         format!("{}.{}", self.section, self.name)
@@ -110,14 +66,13 @@ fn check_range<T: Setting + PartialOrd>(value: &T, low: &T, high: &T) -> Result<
 macro_rules! sections {
     ($(
         $(#[doc = $section_doc:literal])+
-        $(@[$attribute:meta])? $section:ident : $section_type:ident {
+        $section:ident : $section_type:ident {
             $( $(#[doc = $doc:literal])+ $key:ident : $ty:ty = $default:expr $(, $low:expr => $high:expr)? ; )*
         }
     )*) => {
         $(
             $(#[doc = $section_doc])+
             #[derive(Clone, Debug, PartialEq)]
-            $(#[$attribute])?
             pub struct $section_type { $( $(#[doc = $doc])+ pub $key: $ty, )* }
 
             impl Default for $section_type {
@@ -150,14 +105,14 @@ macro_rules! sections {
             pub fn values(&self) -> Vec<(String, String)> {
                 let mut values = Vec::new();
                 $( $( values.push((
-                    format!("{}.{}", section_of_field(stringify!($section), stringify!($key)), stringify!($key)),
+                    format!("{}.{}", stringify!($section), stringify!($key)),
                     Setting::to_toml(&self.$section.$key),
                 )); )* )*
                 values
             }
 
             pub(super) fn set(&mut self, section: &str, key: &str, value: &toml::Value) -> Result<(), SetError> {
-                match section_of_key(section, key).ok_or(SetError::UnknownKey)? {
+                match section {
                     $( stringify!($section) => self.$section.set(key, value), )*
                     _ => Err(SetError::UnknownKey),
                 }
@@ -175,7 +130,7 @@ macro_rules! sections {
             let defaults = BrokerConfig::default();
             let mut keys = Vec::new();
             $( $( keys.push(Key {
-                section: section_of_field(stringify!($section), stringify!($key)),
+                section: stringify!($section),
                 name: stringify!($key),
                 kind: <$ty as Setting>::TYPE,
                 default: Setting::to_toml(&defaults.$section.$key),
@@ -234,6 +189,10 @@ sections! {
         /// Mutual TLS between brokers. With `preferred` and `required`, outgoing connections use
         /// TLS. To migrate, roll out `optional`, then `preferred`, then `required` to all brokers.
         peer: TlsUse = TlsUse::Off;
+        /// Common names or DNS names of the brokers' certificates. Only these are admitted as
+        /// brokers. One `*` in a name stands for any characters but a dot. If empty: `broker` if that
+        /// is this broker's common name, and otherwise `*`, which admits any server certificate.
+        peer_names: CertificateNames = CertificateNames::default();
     }
 
     /// Authentication and authorization.
@@ -315,10 +274,8 @@ sections! {
         /// Maximum bytes per second that this broker sends to new and lagging replicas, in addition to
         /// what producers write to them. A replica that a commit waits for is not limited.
         transfer_rate: ByteSize = ByteSize(80 * MIB), ByteSize(64 * KIB) => ByteSize(TIB);
-        /// The feature level of a new cluster. A lower level lets older brokers join. Has no effect
-        /// on an existing cluster.
-        /// Also accepted as `founding_level`.
-        founding_level: u32 = FEATURE_LEVEL_MAX, 1 => FEATURE_LEVEL_MAX;
+        /// The feature level of a new cluster. Has no effect on an existing cluster.
+        bootstrap_level: u32 = FEATURE_LEVEL_MAX, 1 => FEATURE_LEVEL_MAX;
     }
 
     /// Addresses to listen on.
@@ -431,7 +388,7 @@ sections! {
     }
 
     /// The store for tiered topics and for backup. All brokers must use the same store.
-    @[non_exhaustive] tier: TierSection {
+    tier: TierSection {
         /// The store: s3://BUCKET/PREFIX, az://CONTAINER/PREFIX, gs://BUCKET/PREFIX,
         /// hdfs://HOST:PORT/PATH, or the absolute path of a directory that all brokers share. Empty:
         /// tiered storage and backup are disabled.
@@ -474,7 +431,7 @@ sections! {
     }
 
     /// Restore points in the store at `tier.url`. All brokers must have the same settings.
-    @[non_exhaustive] backup: BackupSection {
+    backup: BackupSection {
         /// Whether restore points are taken if `tier.url` is set. This uploads every topic.
         enable: bool = true;
         /// The time between restore points.
@@ -530,7 +487,7 @@ sections! {
     }
 
     /// The Kafka protocol.
-    @[non_exhaustive] kafka: KafkaSection {
+    kafka: KafkaSection {
         /// Listeners in addition to `listen.kafka` and `listen.kafka_external`, as NAME://IP:PORT.
         /// A client gets each broker's address for the listener of the same name.
         listeners: NamedAddresses = NamedAddresses::default();
@@ -567,10 +524,6 @@ sections! {
         stall_timeout: Span = Span(30 * SECOND), Span(100) => Span(600 * SECOND);
         /// A connection without a request for this long is closed.
         idle_timeout: Span = Span(600 * SECOND), Span(SECOND) => Span(DAY);
-        /// Common names or DNS names of the brokers' certificates. Only these are admitted as
-        /// brokers. One `*` in a name stands for any characters but a dot. If empty: `broker` if that
-        /// is this broker's common name, and otherwise `*`, which admits any server certificate.
-        peer_names: CertificateNames = CertificateNames::default();
     }
 
     /// A built-in client that measures latency and availability.

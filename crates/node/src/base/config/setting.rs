@@ -284,7 +284,6 @@ impl Setting for HostPorts {
 
 /// A list of `NAME://HOST:PORT` with distinct names, comma-separated in text form.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NamedAddresses(BTreeMap<String, String>);
 
 impl NamedAddresses {
@@ -407,7 +406,6 @@ impl Setting for TlsUse {
 
 /// The source of a cloud store's credentials.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
-#[non_exhaustive]
 pub enum TierCredentials {
     /// Environment variables, such as `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`.
     Environment,
@@ -478,7 +476,6 @@ impl Setting for AccessMode {
 
 /// The JSON encoding of the Avro records that the HTTP API receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
-#[non_exhaustive]
 pub enum AvroEncoding {
     /// The encoding of Avro's specification, in which a decimal is a string of bytes.
     Standard,
@@ -537,7 +534,6 @@ impl Setting for UserNames {
 
 /// Common names or DNS names of certificates, each with at most one `*`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd)]
-#[non_exhaustive]
 pub struct CertificateNames(
     /// The names.
     pub Vec<String>,

@@ -346,13 +346,3 @@ fn explain_knows_every_key() {
     }
     assert_eq!(explain("no.such"), None);
 }
-
-#[test]
-fn a_renamed_key_is_accepted_under_both_names() {
-    for name in ["BOOTSTRAP_LEVEL", "FOUNDING_LEVEL"] {
-        let variable = format!("TIMBERLINE_CLUSTER__{name}");
-        assert!(explain(&variable).is_some());
-        let config = load(None, [(variable, "3".to_owned())], &Overrides::default());
-        assert_eq!(config.unwrap().cluster.founding_level, 3);
-    }
-}

@@ -239,7 +239,7 @@ async fn continuing_without_a_voter_after_a_power_loss_is_the_operators_decision
 
 #[apply(scenario!)]
 async fn write_caching_needs_its_feature_level() {
-    let cluster = Cluster::start_with(1, |config| config.cluster.founding_level = 18).await;
+    let cluster = Cluster::start_with(1, |config| config.cluster.bootstrap_level = 18).await;
     let topic = NewTopic::new("cached", 1).config("write.caching", "true");
     let error = connect(&cluster)
         .await

@@ -197,7 +197,7 @@ async fn backup_needs_a_store_and_the_feature_level() {
     for (tweak, advice) in [
         (without_store, "tier.url"),
         (|config| config.backup.enable = false, "backup.enable"),
-        (|config| config.cluster.founding_level = 6, "level 7"),
+        (|config| config.cluster.bootstrap_level = 6, "level 7"),
     ] {
         let site = Site::start(1, tweak).await;
         let error = site

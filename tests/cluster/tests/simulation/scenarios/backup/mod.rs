@@ -73,7 +73,7 @@ impl Site {
         let (admin, config) = (client.admin(), &cluster.at(1).config);
         let is_off = config.tier.url.is_empty()
             || !config.backup.enable
-            || config.cluster.founding_level == 6;
+            || config.cluster.bootstrap_level == 6;
         until("the first point is taken", async || {
             let listed = admin.list_restore_points().await.ok()?;
             (is_off || !listed.points.is_empty()).then_some(())
@@ -369,7 +369,7 @@ async fn a_compacted_topic_has_its_state_at_the_point() {
 #[apply(scenario!)]
 async fn a_topic_that_is_no_longer_compacted_is_saved_without_its_superseded_values() {
     end_compaction(Site::start(1, |_| {}).await).await;
-    end_compaction(Site::start(1, |config| config.cluster.founding_level = 8).await).await;
+    end_compaction(Site::start(1, |config| config.cluster.bootstrap_level = 8).await).await;
 }
 
 async fn end_compaction(site: Site) {

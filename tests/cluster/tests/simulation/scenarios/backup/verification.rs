@@ -210,7 +210,7 @@ async fn a_copy_of_the_store_that_lags_restores_its_newest_complete_point() {
 async fn points_name_their_source_until_one_follows_the_copy() {
     wait_for_a_point_after_the_copy(Site::start(1, |_| {}).await).await;
     wait_for_a_point_after_the_copy(
-        Site::start(1, |config| config.cluster.founding_level = 9).await,
+        Site::start(1, |config| config.cluster.bootstrap_level = 9).await,
     )
     .await;
 }
@@ -228,7 +228,7 @@ async fn wait_for_a_point_after_the_copy(mut target: Site) {
     target.admin.restore_cluster(request).await.unwrap();
     let early = target.point(true).await;
     let listed = target.admin.list_restore_points().await.unwrap().points;
-    if target.cluster.at(1).config.cluster.founding_level >= 10 {
+    if target.cluster.at(1).config.cluster.bootstrap_level >= 10 {
         let point = listed.iter().find(|at| at.number == early.number).unwrap();
         assert!(point.sources[0].starts_with(&source.request().url));
     }

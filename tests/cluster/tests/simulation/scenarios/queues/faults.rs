@@ -147,7 +147,7 @@ async fn offsets_reused_after_unclean_recovery_are_delivered() {
 async fn a_leader_that_cannot_store_its_locks_revokes_them_without_credit() {
     use v1::consume_request::Kind;
     let site = Site::start_with(3, &[], |config| {
-        config.cluster.founding_level = timberline_client::QUEUE_OPERATIONS_LEVEL - 1;
+        config.cluster.bootstrap_level = timberline_client::QUEUE_OPERATIONS_LEVEL - 1;
         config.shutdown.drain_timeout = timberline_broker::config::Span(500);
     })
     .await;

@@ -83,7 +83,7 @@ async fn skipping_lost_records_keeps_all_others() {
 
 #[apply(scenario!)]
 async fn a_gap_waits_for_its_feature_level() {
-    let mut tiered = Tiered::start(1, |config| config.cluster.founding_level = 8).await;
+    let mut tiered = Tiered::start(1, |config| config.cluster.bootstrap_level = 8).await;
     tiered.lose_last_upload().await;
     let is_blocked = |_, status: &TierStatus| status.error.is_some();
     tiered.until_status("the rebuild fails", is_blocked).await;

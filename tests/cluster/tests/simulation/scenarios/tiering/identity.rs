@@ -62,9 +62,9 @@ impl Tiered {
 
 #[apply(scenario!)]
 async fn an_empty_mount_point_receives_nothing_after_a_restart() {
-    let without_marker: fn(&mut BrokerConfig) = |config| config.cluster.founding_level = 8;
+    let without_marker: fn(&mut BrokerConfig) = |config| config.cluster.bootstrap_level = 8;
     let with_backup: fn(&mut BrokerConfig) = |config| {
-        (config.cluster.founding_level, config.backup.enable) = (8, true);
+        (config.cluster.bootstrap_level, config.backup.enable) = (8, true);
     };
     for tweak in [|_: &mut BrokerConfig| {}, without_marker, with_backup] {
         let mut tiered = Tiered::start(1, tweak).await;
@@ -79,7 +79,7 @@ async fn an_empty_mount_point_receives_nothing_after_a_restart() {
         tiered.set(&local("0")).await.unwrap();
         tiered.write(0, 11..21).await;
         // Raising the level must not make the wrong location the store.
-        if tiered.cluster.at(1).config.cluster.founding_level < 9 {
+        if tiered.cluster.at(1).config.cluster.bootstrap_level < 9 {
             tiered.admin.set_feature_level(9).await.unwrap();
         }
         tiered.until_warned(1, "is not this cluster's store").await;
@@ -207,7 +207,7 @@ async fn a_partition_that_cannot_be_checked_prevents_adoption() {
 
 #[apply(scenario!)]
 async fn an_upload_to_an_empty_mount_point_does_not_make_it_the_store() {
-    let mut tiered = Tiered::start(1, |config| config.cluster.founding_level = 8).await;
+    let mut tiered = Tiered::start(1, |config| config.cluster.bootstrap_level = 8).await;
     tiered.create(1, 1).await;
     tiered.write(0, 0..11).await;
     tiered.evicted(10).await;

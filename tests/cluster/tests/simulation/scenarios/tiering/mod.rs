@@ -290,7 +290,7 @@ async fn tiering_needs_a_store_and_the_feature_level() {
     let without_store: fn(&mut BrokerConfig) = |config| config.tier.url.clear();
     for (tweak, advice) in [
         (without_store, "tier.url"),
-        (|config| config.cluster.founding_level = 5, "level 6"),
+        (|config| config.cluster.bootstrap_level = 5, "level 6"),
     ] {
         let tiered = Tiered::start(1, tweak).await;
         let topic = NewTopic::new("t", 1).config("remote.storage.enable", "true");
