@@ -163,7 +163,7 @@ TOPIC = [
 
 GROUPS = [
     stat("Groups", "short", "sum(timberline_groups{$S})", width=6),
-    stat("Groups omitted from metrics", "short", "sum(timberline_groups_left_out{$S})", width=6, steps=WARN_ABOVE_0,
+    stat("Groups omitted from metrics", "short", "sum(timberline_groups_omitted{$S})", width=6, steps=WARN_ABOVE_0,
          about="There are more groups than metrics.groups_max."),
     stat("Maximum lag", "s", 'max(timberline_group_lag_seconds{$S, group=~"$group"})', width=6,
          steps=[("green", None), ("orange", 60), ("red", 300)]),

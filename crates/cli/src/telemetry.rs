@@ -22,10 +22,7 @@ static WRITER: Mutex<Option<WorkerGuard>> = Mutex::new(None);
 
 pub(crate) fn start_logging(config: &BrokerConfig) -> Result<(), Failure> {
     // The S3 client logs every retry. The broker reports failed requests itself, at a limited rate.
-    let filter = format!(
-        "object_store=off,{}",
-        with_legacy_targets(&config.logging.filter)
-    );
+    let filter = format!("object_store=off,{}", config.logging.filter);
     let filter = EnvFilter::try_new(filter).map_err(|error| {
         Failure::usage(format!("log filter `{}`: {error}", config.logging.filter))
             .next("Use a filter such as `info` or `info,timberline=debug`.")
@@ -96,18 +93,6 @@ fn misspelt_levels(filter: &str) -> Vec<(&str, &'static str)> {
     unknown
         .filter_map(|directive| Some((directive, nearest(directive, LEVELS.into_iter())?)))
         .collect()
-}
-
-/// Applies `timberline_broker` directives to `timberline_node` too, for filters written before the
-/// crates were split. Explicit `timberline_node` directives take precedence.
-fn with_legacy_targets(filter: &str) -> String {
-    filter
-        .split(',')
-        .filter_map(|directive| directive.trim().strip_prefix("timberline_broker"))
-        .map(|rest| format!("timberline_node{rest}"))
-        .chain([filter.to_owned()])
-        .collect::<Vec<_>>()
-        .join(",")
 }
 
 /// Exports trace spans until stopped or dropped.
@@ -197,7 +182,7 @@ const EXPORT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 mod tests {
     use std::io::Write;
 
-    use super::{OneLine, misspelt_levels, with_legacy_targets};
+    use super::{OneLine, misspelt_levels};
 
     #[test]
     fn an_event_is_written_as_one_line() {
@@ -210,22 +195,5 @@ mod tests {
     fn misspelt_levels_are_reported() {
         assert_eq!(misspelt_levels("wran"), [("wran", "warn")]);
         assert_eq!(misspelt_levels("INFO,timberline=debug,hyper"), []);
-    }
-
-    #[test]
-    fn broker_log_filter_also_applies_to_its_component_crates() {
-        for (written, read) in [
-            ("info", "info"),
-            (
-                "info,timberline_broker=debug",
-                "timberline_node=debug,info,timberline_broker=debug",
-            ),
-            (
-                "warn, timberline_broker::cluster=trace,timberline_node=info",
-                "timberline_node::cluster=trace,warn, timberline_broker::cluster=trace,timberline_node=info",
-            ),
-        ] {
-            assert_eq!(with_legacy_targets(written), read);
-        }
     }
 }

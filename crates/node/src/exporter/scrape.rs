@@ -12,15 +12,14 @@ use uuid::Uuid;
 use super::{Exporter, process, replicas};
 use crate::base::clock::now_ms;
 use crate::base::metrics::catalog::{
-    BROKERS, BROKERS_LIVE, BUILD_INFO, BUSY_GROUPS_LEFT_OUT, BUSY_GROUPS_OMITTED,
-    CERTIFICATE_LIFETIME, CERTIFICATE_REFUSED, CERTIFICATE_REMAINING, CLOCK_OFFSET, CONTROLLER,
-    DISK_FREE, DISK_SIZE, GROUP_LAG_RECORDS, GROUP_LAG_SECONDS, GROUP_MEMBERS, GROUP_REBALANCES,
-    GROUPS, GROUPS_BROKEN, GROUPS_DAMAGED, GROUPS_LEFT_OUT, GROUPS_OMITTED, LEARNER_GAP, LOG_SIZE,
-    MAPPED, PARTITIONS, PEER_BATCHES, PEER_BYTES_DROPPED, PEER_CONNECTIONS, PEER_DROPPED,
-    PEER_MALFORMED, PEER_RECEIVED, PEER_SENT, PEER_UPDATES_DROPPED, POOL_SIZE, PRODUCERS_DROPPED,
-    PRODUCERS_EVICTED, QUEUE_BYTES, QUEUE_ITEMS, RACK_LOSS_SURVIVABLE, RACK_VIOLATIONS,
-    REJECTING_WRITES, REPAIR_SPACE_MISSING, REPLICATION_LAG, SEGMENTS, SEGMENTS_REUSED, TOPICS,
-    TRANSACTION_AGE, TRANSACTIONS_OPEN, WRITABLE,
+    BROKERS, BROKERS_LIVE, BUILD_INFO, BUSY_GROUPS_OMITTED, CERTIFICATE_LIFETIME,
+    CERTIFICATE_REFUSED, CERTIFICATE_REMAINING, CLOCK_OFFSET, CONTROLLER, DISK_FREE, DISK_SIZE,
+    GROUP_LAG_RECORDS, GROUP_LAG_SECONDS, GROUP_MEMBERS, GROUP_REBALANCES, GROUPS, GROUPS_BROKEN,
+    GROUPS_DAMAGED, GROUPS_OMITTED, LEARNER_GAP, LOG_SIZE, MAPPED, PARTITIONS, PEER_BATCHES,
+    PEER_BYTES_DROPPED, PEER_CONNECTIONS, PEER_DROPPED, PEER_MALFORMED, PEER_RECEIVED, PEER_SENT,
+    PEER_UPDATES_DROPPED, POOL_SIZE, PRODUCERS_EVICTED, QUEUE_BYTES, QUEUE_ITEMS,
+    RACK_LOSS_SURVIVABLE, RACK_VIOLATIONS, REJECTING_WRITES, REPAIR_SPACE_MISSING, REPLICATION_LAG,
+    SEGMENTS, SEGMENTS_REUSED, TOPICS, TRANSACTION_AGE, TRANSACTIONS_OPEN, WRITABLE,
 };
 use crate::base::metrics::text::Text;
 use crate::groups::lag::GroupMetrics;
@@ -87,7 +86,6 @@ fn disk(replicas: &LocalReplicas, budget: &Budget, text: &mut Text) {
     text.unlabeled(&POOL_SIZE, stats.pool_bytes);
     text.unlabeled(&SEGMENTS_REUSED, stats.reused_segments);
     text.unlabeled(&PRODUCERS_EVICTED, stats.producers_dropped);
-    text.unlabeled(&PRODUCERS_DROPPED, stats.producers_dropped);
     super::compaction::write(replicas, &stats, text);
     crate::tiering::metrics::write(replicas, text);
     if let Some(bytes) = stats.disk_free_bytes {
@@ -241,12 +239,10 @@ fn groups(exporter: &Exporter, text: &mut Text, names: bool) {
     if names {
         named(&groups, text);
     }
-    let (left_out, busy) = found.omitted();
-    text.unlabeled(&GROUPS, groups.len() + left_out);
-    text.unlabeled(&GROUPS_OMITTED, left_out);
-    text.unlabeled(&GROUPS_LEFT_OUT, left_out);
+    let (omitted, busy) = found.omitted();
+    text.unlabeled(&GROUPS, groups.len() + omitted);
+    text.unlabeled(&GROUPS_OMITTED, omitted);
     text.unlabeled(&BUSY_GROUPS_OMITTED, busy);
-    text.unlabeled(&BUSY_GROUPS_LEFT_OUT, busy);
 }
 
 fn named(groups: &[&GroupMetrics], text: &mut Text) {

@@ -155,8 +155,6 @@ metrics! {
     SEGMENTS_REUSED: Counter "timberline_segments_reused_total" [] Broker ("1") "Segments created by reusing a deleted segment's file.";
     PRODUCERS_EVICTED: Counter "timberline_producers_evicted_total" [] Broker ("1")
         "Producers evicted before `log.producer_expiry` from partitions that this broker leads, because of the limit of 10,000 per partition. Their retried batches are not deduplicated.";
-    PRODUCERS_DROPPED: Counter "timberline_producers_forgotten_total" [] Broker ("1")
-        "Older name of timberline_producers_evicted_total.";
 
     // Compaction.
     COMPACTION_DIRTY: Gauge "timberline_compaction_dirty_bytes" [] Broker ("1") "Uncompacted bytes in this broker's replicas of compacted topics.";
@@ -263,12 +261,8 @@ metrics! {
     GROUPS: Gauge "timberline_groups" [] Broker ("1") "Groups that this broker coordinates.";
     GROUPS_OMITTED: Gauge "timberline_groups_omitted" [] Broker ("1")
         "Groups on this broker that have no series because of metrics.groups_max or metrics.group_partitions_max.";
-    GROUPS_LEFT_OUT: Gauge "timberline_groups_left_out" [] Broker ("1")
-        "Older name of timberline_groups_omitted.";
     BUSY_GROUPS_OMITTED: Gauge "timberline_groups_omitted_with_members" [] Broker ("1")
         "Groups that have members but no series, so their lag is not reported.";
-    BUSY_GROUPS_LEFT_OUT: Gauge "timberline_groups_left_out_with_members" [] Broker ("1")
-        "Older name of timberline_groups_omitted_with_members.";
     GROUPS_DAMAGED: Gauge "timberline_groups_damaged" [] Broker ("1")
         "Groups on this broker that are waiting for a repair because their log has unreadable records.";
     GROUPS_BROKEN: Gauge "timberline_group_partitions_unreadable" [] Broker ("1")

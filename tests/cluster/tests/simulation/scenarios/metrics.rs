@@ -531,13 +531,13 @@ async fn members_and_rebalances_move_and_groups_beyond_the_bound_are_counted() {
             .unwrap();
     }
     eventually_equals(&cluster, "/metrics", "timberline_groups", &[], 4.0).await;
-    eventually_equals(&cluster, "/metrics", "timberline_groups_left_out", &[], 2.0).await;
+    eventually_equals(&cluster, "/metrics", "timberline_groups_omitted", &[], 2.0).await;
     let scraped = scrape(cluster.at(1), "/metrics").await;
     assert_eq!(scraped.count(members), 2);
     // The active group has no committed offsets, so its lag is unknown.
     assert_eq!(scraped.count("timberline_group_lag_records"), 1);
     assert_eq!(scraped.sum(members, &group), Some(2.0));
-    let busy = "timberline_groups_left_out_with_members";
+    let busy = "timberline_groups_omitted_with_members";
     assert_eq!(scraped.sum(busy, &[]), Some(0.0));
     let kafka = scrape(cluster.at(1), "/metrics/kafka").await;
     assert_eq!(kafka.count("kafka_consumergroup_members"), 2);
