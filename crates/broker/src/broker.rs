@@ -369,14 +369,12 @@ impl RunningBroker {
 
     /// Makes a background task appear to fail, or ends that. Returns whether the task exists.
     #[cfg(feature = "task-faults")]
-    #[doc(hidden)]
     pub fn inject_task_failure(&self, task: &str, why: Option<&str>) -> bool {
         self.node.lifecycle().tasks.inject_failure(task, why)
     }
 
     /// Makes a background task panic.
     #[cfg(feature = "task-faults")]
-    #[doc(hidden)]
     pub fn inject_task_panic(&self, task: &str) {
         (self.node.lifecycle().injected_panic).send_replace(task.to_owned());
     }

@@ -10,7 +10,9 @@
 //!
 //! This crate translates between wire protocols and a `Session` of `timberline_node`, and owns
 //! protocol-specific policy such as retries. The session authorizes, routes and executes requests.
-//! [`config`] and [`last_resort`] are re-exported for programs that run or inspect a broker.
+//!
+//! The crate is internal: it exports only what the `timberline` binary and the tests need, and its
+//! interface can change in any release.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
@@ -30,8 +32,6 @@ mod unused_keys;
 mod waiting;
 
 pub use broker::{Broker, RunningBroker};
-pub use config::BrokerConfig;
 pub use timberline_node::{
-    Error, LogTail, config, last_resort, last_resort as unclean_recovery, metrics_reference,
-    version,
+    BrokerConfig, Error, LogTail, config, metrics_reference, unclean_recovery, version,
 };

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use clap::Args;
 use clap_complete::ArgValueCandidates;
 use serde_json::{Value, json};
-use timberline_broker::last_resort::{self, MetadataReplica, Recovered};
+use timberline_broker::unclean_recovery::{self, MetadataReplica, Recovered};
 use timberline_client::{Admin, Error as ClientError, ForcedRecovery, Reason};
 use timberline_storage::disk::RealDisk;
 
@@ -337,7 +337,7 @@ pub(crate) fn cluster(args: &ClusterArgs) -> Result<(), Failure> {
     };
     let recover = |dry_run: bool| {
         let disk = Arc::new(RealDisk::new());
-        last_resort::force_recover(disk, dir, &args.lost, dry_run).map_err(failure)
+        unclean_recovery::force_recover(disk, dir, &args.lost, dry_run).map_err(failure)
     };
     let planned = recover(true)?;
     if args.dry_run {
@@ -376,7 +376,7 @@ fn failure(error: timberline_broker::Error) -> Failure {
 fn list(args: &ClusterArgs) -> Result<(), Failure> {
     let mut found = Vec::with_capacity(args.data_dir.len());
     for dir in &args.data_dir {
-        let replica = last_resort::inspect(Arc::new(RealDisk::new()), dir).map_err(failure)?;
+        let replica = unclean_recovery::inspect(Arc::new(RealDisk::new()), dir).map_err(failure)?;
         found.push((dir, replica));
     }
     found.sort_by_key(|(_, entry)| std::cmp::Reverse((entry.last_term, entry.last_index)));
@@ -431,7 +431,7 @@ fn ids(ids: impl Iterator<Item = i32>) -> String {
 }
 
 fn replica_value(entry: &MetadataReplica) -> Value {
-    let broker = |known: &last_resort::KnownBroker| {
+    let broker = |known: &unclean_recovery::KnownBroker| {
         json!({
             "id": known.id,
             "rack": known.rack,

@@ -77,7 +77,7 @@ pub use replication::ack::{AckSink, BatchAck};
 pub use replication::live::Liveness;
 pub use replication::partition::{Acked, Outcome, Signal};
 pub use replication::positions::{Position, PositionQuery};
-pub use server::last_resort;
+pub use server::unclean_recovery;
 pub use server::{Descriptors, RunningNode, Start, listener_tls};
 pub use session::audit::Change as AuditedChange;
 pub use session::{

@@ -2,18 +2,18 @@
 //!
 //! `tasks`: the background tasks. `maintenance`: retention and checks. `recovery`: opens the store, cluster, metadata and
 //! replicas. `identity`: the data directory's owner. `descriptors`: open file limits. `stop`:
-//! shutdown. `warn`: runtime warnings. `peer_calls`: messages from other brokers. `last_resort`:
+//! shutdown. `warn`: runtime warnings. `peer_calls`: messages from other brokers. `unclean_recovery`:
 //! offline recovery of a metadata log that has lost its majority.
 
 mod descriptors;
 mod identity;
-pub mod last_resort;
 mod maintenance;
 mod open;
 mod peer_calls;
 mod recovery;
 mod stop;
 mod tasks;
+pub mod unclean_recovery;
 mod warn;
 
 use std::sync::Arc;

@@ -14,15 +14,12 @@ mod units;
 
 pub use load::{ConfigError, Overrides, load, misspelt_variables};
 pub use memory::{MEMORY_MIN, memory_limit};
-pub use reference::{default_file, explain, reference_markdown, topic_keys};
-pub use schema::{
-    AccessSection, BackupSection, BrokerConfig, BrokerSection, CanarySection, ClusterSection,
-    ConsoleSection, GroupsSection, KafkaSection, Key, LimitsSection, ListenSection, LogSection,
-    LoggingSection, MetricsSection, ShutdownSection, StorageSection, TierSection, TlsSection, keys,
-};
+pub use reference::{explain, topic_keys};
+pub(crate) use schema::BackupSection;
+pub use schema::{AccessSection, BrokerConfig, CanarySection, GroupsSection, keys};
 pub use setting::{
-    AccessMode, AvroEncoding, CertificateNames, HostNames, HostPorts, LogFormat, Maybe,
-    NamedAddresses, Setting, TierCredentials, TlsUse, UserNames,
+    AccessMode, AvroEncoding, HostPorts, LogFormat, Maybe, Setting, TierCredentials, TlsUse,
+    UserNames,
 };
 pub use timberline_state::nearest;
 pub use units::{ByteSize, Span};

@@ -6,7 +6,8 @@ use std::fmt::Write;
 use super::schema::{self, Key};
 
 /// Generates the configuration reference, `docs/reference/configuration.md`.
-pub fn reference_markdown() -> String {
+#[cfg(test)]
+pub(super) fn reference_markdown() -> String {
     let mut page = String::from(
         "# Configuration\n\nGenerated from `crates/node/src/base/config`; do not edit by hand. Regenerate it with `UPDATE_DOCS=1 cargo test -p timberline-node`.\n\nFlags override environment variables (`TIMBERLINE_SECTION__KEY`), which override the TOML file (`--config FILE`). An unknown key or a value out of range is an error at startup. Sizes and durations include their unit: `\"64MiB\"`, `\"250ms\"`. In variables and flags, a list is `a,b` or `[\"a\", \"b\"]`. An empty variable counts as not set.\n",
     );
@@ -30,7 +31,8 @@ pub fn reference_markdown() -> String {
 
 /// Generates `config/timberline.toml`, a commented configuration file with every key at its
 /// default.
-pub fn default_file() -> String {
+#[cfg(test)]
+pub(super) fn default_file() -> String {
     let mut file = String::from(
         "# Every key with its default. A broker needs none of them.\n\
          # The reference is docs/reference/configuration.md; `timberline explain SECTION.KEY` says what a key does.\n",

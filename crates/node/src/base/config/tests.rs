@@ -1,6 +1,7 @@
 use std::path::PathBuf;
 
 use super::load::apply_file;
+use super::reference::{default_file, reference_markdown};
 use super::*;
 
 fn from_text(text: &str) -> Result<BrokerConfig, String> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use timberline_broker::last_resort;
+use timberline_broker::unclean_recovery;
 use timberline_proto::v1::*;
 use timberline_storage::disk::Disk;
 use timberline_test_cluster::*;
@@ -225,10 +225,10 @@ async fn a_cluster_recovers_from_one_broker_and_rejects_old_directories() {
     }
     let disk: Arc<dyn Disk> = Arc::new(cluster.at(survivor).disk.clone());
     let dir = Path::new("/data");
-    let before = last_resort::inspect(Arc::clone(&disk), dir).unwrap();
+    let before = unclean_recovery::inspect(Arc::clone(&disk), dir).unwrap();
     assert_eq!(before.broker_id, Some(survivor));
     let done = timberline_runtime::spawn_blocking(move || {
-        last_resort::force_recover(disk, dir, &lost, false)
+        unclean_recovery::force_recover(disk, dir, &lost, false)
     })
     .await
     .unwrap()
@@ -326,13 +326,15 @@ async fn a_single_broker_with_seeds_recovers_from_a_lost_journal() {
     let (only, written) = lose_journal(&mut cluster).await;
     let disk: Arc<dyn Disk> = Arc::new(cluster.at(only).disk.clone());
     let dir = Path::new("/data");
-    let refused = last_resort::inspect(disk, dir).unwrap_err().to_string();
+    let refused = unclean_recovery::inspect(disk, dir)
+        .unwrap_err()
+        .to_string();
     assert!(refused.contains("start the broker once"), "{refused}");
     cluster.at_mut(only).start().await.unwrap();
     cluster.at_mut(only).crash(false).await;
     let disk: Arc<dyn Disk> = Arc::new(cluster.at(only).disk.clone());
     let done = timberline_runtime::spawn_blocking(move || {
-        last_resort::force_recover(disk, dir, &[], false)
+        unclean_recovery::force_recover(disk, dir, &[], false)
     })
     .await
     .unwrap()
