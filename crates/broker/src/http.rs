@@ -21,7 +21,7 @@ use crate::login;
 use crate::waiting::WaitingStart;
 
 const PROBES: [&str; 3] = ["/livez", "/readyz", "/startupz"];
-/// Makes `/readyz` also require that the broker's replicas are in sync. Earlier releases ignore it.
+/// Makes `/readyz` also require that the broker's replicas are in sync.
 const IN_SYNC_QUERY: &str = "replicas=in-sync";
 const METRICS: &str = "/metrics";
 /// Prometheus' text format.

@@ -4,10 +4,9 @@
 pub const ACCESS_LEVEL: u32 = 2;
 /// The feature level that persists classic group generations and allows `cleanup.policy=compact`.
 pub const PERSISTED_GENERATIONS_LEVEL: u32 = 2;
-/// The feature level that allows trimming the metadata log up to a snapshot. Older brokers read it
-/// from the start.
+/// The feature level that allows trimming the metadata log up to a snapshot.
 pub const METADATA_TRIM_LEVEL: u32 = 3;
-/// The feature level that enables transactions, whose markers older brokers cannot read.
+/// The feature level that enables transactions.
 pub const TRANSACTIONS_LEVEL: u32 = 4;
 /// The feature level that enables compaction and offset gaps. Only an explicit command raises a
 /// cluster to it.

@@ -13,9 +13,7 @@ const LISTED_MAX: usize = 50;
 const STORE_TASKS: [&str; 4] = ["store", "tiering", "backup", "restore"];
 
 pub(super) async fn page(console: &Console, cluster: &Overview) -> Result<Value, ApiError> {
-    // The controller may be of an earlier release.
-    let role = cluster.call(DescribeRoleRequest {}).await.ok();
-    let role = role.and_then(|response| response.status);
+    let role = cluster.call(DescribeRoleRequest {}).await?.status;
     let role = role.filter(|role| !role.peer_url.is_empty()).map(|role| {
         let state = role.state().as_str_name().trim_start_matches("ROLE_STATE_");
         json!({

@@ -265,24 +265,6 @@ async fn from_leader(
         .call_at(leader, request.clone(), BROWSE_TIMEOUT)
         .await?;
     cluster.charge_consume_quota(prost::Message::encoded_len(&response));
-    let filters = [
-        &request.key_contains,
-        &request.value_contains,
-        &request.header_contains,
-    ];
-    let has_newer_fields = !request.key_equals.is_empty()
-        || !request.value_fields.is_empty()
-        || request
-            .before_offset
-            .is_some_and(|offset| offset < i64::MAX);
-    if response.first_offset.is_none() && has_newer_fields
-        || response.scanned.is_none() && filters.iter().any(|text| !text.is_empty())
-    {
-        return Err(ApiError::new(
-            Reason::NotSupported,
-            format!("broker {leader} must be upgraded before it can search"),
-        ));
-    }
     Ok(response)
 }
 

@@ -123,7 +123,7 @@ calls! {
     delete_share_group_offsets 0 to 0 shares::offsets::delete;
 }
 
-/// The features that the whole cluster supports.
+/// The features that the broker reports as enabled. It reports none while it waits for its cluster.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Features {
     transaction_epochs: bool,
@@ -165,7 +165,7 @@ pub(super) async fn begin(
                 .get_or_init(|| Library::of(head.version, &request.client_software_name));
         }
         let features = Features {
-            transaction_epochs: client.session.supports_per_transaction_epochs(),
+            transaction_epochs: true,
             share_groups: client.session.supports_queues(),
         };
         let pieces = versions(&head, features);

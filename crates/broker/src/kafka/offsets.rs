@@ -53,11 +53,7 @@ pub(super) async fn list(
     request: list_offsets::Request,
     version: i16,
 ) -> HandlerResult<list_offsets::Response> {
-    // Brokers that predate transactions do not know the last stable offset.
-    let read_committed =
-        request.isolation_level == READ_COMMITTED && client.session.has_transactions();
-    // A leader that predates tiered storage does not know its positions.
-    let has_tiering = client.session.has_tiering();
+    let read_committed = request.isolation_level == READ_COMMITTED;
     let needs_bound = |timestamp| read_committed && is_by_time(timestamp);
     let mut items = Vec::new();
     for topic in &request.topics {
@@ -70,12 +66,10 @@ pub(super) async fn list(
             items.push(item(match partition.timestamp {
                 LATEST if read_committed => At::Stable(true),
                 LATEST => At::Latest(true),
-                EARLIEST_LOCAL if has_tiering => At::EarliestLocal(true),
-                LATEST_TIERED if has_tiering => At::LatestTiered(true),
-                EARLIEST_PENDING_UPLOAD if has_tiering => At::EarliestPendingUpload(true),
-                EARLIEST | EARLIEST_LOCAL | LATEST_TIERED | EARLIEST_PENDING_UPLOAD => {
-                    At::Earliest(true)
-                }
+                EARLIEST_LOCAL => At::EarliestLocal(true),
+                LATEST_TIERED => At::LatestTiered(true),
+                EARLIEST_PENDING_UPLOAD => At::EarliestPendingUpload(true),
+                EARLIEST => At::Earliest(true),
                 LARGEST_TIMESTAMP => At::NewestTime(true),
                 time => At::TimestampMs(time),
             }));
@@ -108,8 +102,7 @@ pub(super) async fn list(
         }
         let has_no_match = is_by_time(timestamp) && found.timestamp_ms.is_none()
             || bound.is_some_and(|stable| found.offset >= stable.offset)
-            || found.offset < 0
-            || !has_tiering && matches!(timestamp, LATEST_TIERED | EARLIEST_PENDING_UPLOAD);
+            || found.offset < 0;
         Ok((!has_no_match).then_some(found))
     };
     let topics = request.topics.into_iter().map(|topic| {

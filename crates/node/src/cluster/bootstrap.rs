@@ -23,7 +23,7 @@ use super::identity::{DirectoryHistory, Identity, OwnCluster};
 use super::seeds::ambiguity;
 use crate::Error;
 use crate::base::tasks::Task;
-use crate::peer::{PeerInfo, Peers};
+use crate::peer::{PeerInfo, Peers, check_release};
 use crate::replication::partition::{cluster_id, metadata_node};
 use timberline_state::metadata::plan::directory_abandoned;
 
@@ -86,12 +86,14 @@ pub(crate) async fn discover(
     loop {
         // Read before the callers, so that the last poll includes all calls of the wait.
         let is_listening = seeds.len() == 1 && started.elapsed() < ONLY_SEED_WAIT;
-        let responses = poll_seeds(node, peers, seeds, &me).await;
+        let mut responses = poll_seeds(node, peers, seeds, &me).await;
+        let old_seed = discard_too_old(&mut responses);
         let known: Vec<&pb::StatusResponse> = responses.iter().flatten().collect();
         let is_seeded = known.iter().any(|peer| !peer.founded.is_empty());
         let mut callers = node.callers();
         callers.retain(|caller| !is_seeded && !seeds.contains(caller));
-        let of_callers = poll_seeds(node, peers, &callers, &me).await;
+        let mut of_callers = poll_seeds(node, peers, &callers, &me).await;
+        let old_caller = discard_too_old(&mut of_callers);
         let (contacts, of_contacts) = match is_seeded {
             true => (seeds, &responses),
             false => (&callers[..], &of_callers),
@@ -119,6 +121,8 @@ pub(crate) async fn discover(
                     format!("the cluster rejects this broker: {error}")
                 }
             }
+        } else if let Some(refusal) = old_seed.or(old_caller) {
+            refusal.message
         } else if of_callers.iter().any(Option::is_none) {
             format!(
                 "a new cluster is not bootstrapped because brokers of an existing one have called this seed, and do not respond now: {}. Start them, or stop them all and restart this broker to create a new cluster",
@@ -197,6 +201,18 @@ pub(crate) async fn report_waiting(
     }
 }
 
+/// Discards the responses of brokers whose release cannot be a peer, and returns one refusal.
+fn discard_too_old(responses: &mut [Option<pb::StatusResponse>]) -> Option<ApiError> {
+    let mut refusal = None;
+    for response in responses {
+        let identity = response.as_ref().and_then(|at| at.answerer.as_ref());
+        if let Some(Err(error)) = identity.map(check_release) {
+            (*response, refusal) = (None, Some(error));
+        }
+    }
+    refusal
+}
+
 /// The reason why seeds without a cluster cannot bootstrap one yet, if any.
 fn bootstrap_blocker(responses: &[Option<pb::StatusResponse>], seeds: &[String]) -> Option<String> {
     let requests = responses.iter().zip(seeds);
@@ -265,7 +281,7 @@ async fn poll_seeds(
     futures::future::join_all(requests).await
 }
 
-/// Diagnoses why seeds are not responding.
+/// Diagnoses why seeds are not responding, or cannot be peers.
 async fn seed_errors(
     node: &Identity,
     peers: &Peers,
@@ -275,7 +291,10 @@ async fn seed_errors(
     let others = seeds.iter().filter(|seed| !node.is_own_seed(seed));
     let requests = others.map(|seed| peers.status(seed, status_request(me, seed)));
     let responses = futures::future::join_all(requests).await;
-    let errors = responses.into_iter().filter_map(Result::err);
+    let errors = responses.into_iter().filter_map(|response| match response {
+        Ok(response) => check_release(&response.answerer?).err(),
+        Err(error) => Some(error),
+    });
     errors.map(|error| error.message).collect()
 }
 

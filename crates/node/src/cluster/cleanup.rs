@@ -4,9 +4,8 @@
 //! was offline still finds it.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 use timberline_state::metadata::plan::{self, METADATA_TRIM_LEVEL};
 use timberline_state::metadata::table::Table;
@@ -18,29 +17,15 @@ use crate::replication::metadata::frontend::Frontend;
 
 /// Maximum replicas per request. The next pass reports the rest.
 const REPLICAS_PER_REQUEST: usize = 20_000;
-/// Retry interval if the controller is too old to support the request.
-const UNSUPPORTED_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// State kept between cleanup passes.
-#[derive(Default)]
-pub(super) struct Cleanup {
-    /// The earliest time to retry an unsupported request.
-    not_before: Option<Instant>,
-}
-
-impl Cleanup {
-    /// Runs one cleanup pass. Called on every broker.
-    pub(super) async fn run_pass(&mut self, controller: &Controller) {
-        let waits = self.not_before.is_some_and(|at| Instant::now() < at);
-        if !waits && let Err(error) = report_deleted(controller).await {
-            tracing::debug!(%error, "could not remove the tombstones of deleted replicas yet");
-            let is_unknown = error.reason == Some(Reason::NotSupported);
-            self.not_before = is_unknown.then(|| Instant::now() + UNSUPPORTED_RETRY_INTERVAL);
-        }
-        if controller.metadata.is_controller() {
-            raise_level(controller).await;
-            controller.metadata.snapshot_if_idle();
-        }
+/// Runs one cleanup pass. Called on every broker.
+pub(super) async fn run_pass(controller: &Controller) {
+    if let Err(error) = report_deleted(controller).await {
+        tracing::debug!(%error, "could not remove the tombstones of deleted replicas yet");
+    }
+    if controller.metadata.is_controller() {
+        raise_level(controller).await;
+        controller.metadata.snapshot_if_idle();
     }
 }
 
@@ -91,6 +76,6 @@ async fn raise_level(controller: &Controller) {
     tracing::info!(
         level = METADATA_TRIM_LEVEL,
         ?raised,
-        "raising the feature level to trim the long metadata log; older brokers can no longer join"
+        "raising the feature level to trim the long metadata log"
     );
 }

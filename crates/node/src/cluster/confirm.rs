@@ -22,7 +22,7 @@ use timberline_proto::internal as pb;
 
 use crate::base::tasks::Task;
 use crate::cluster::controller::Controller;
-use crate::replication::terms::{RESPONSE_TIMEOUT, confirm_leadership, is_unsupported};
+use crate::replication::terms::{RESPONSE_TIMEOUT, confirm_leadership};
 
 use crate::peer::calls;
 use crate::replication::leadership::Confirmed;
@@ -143,13 +143,7 @@ impl Controller {
             .forward(controller, request, 2 * RESPONSE_TIMEOUT)
             .await?;
         match response.outcome {
-            Some(pb::forward_response::Outcome::Error(error)) => {
-                let error = ApiError::from_item(&error);
-                match is_unsupported(&error) {
-                    true => Ok(response.revision),
-                    false => Err(error),
-                }
-            }
+            Some(pb::forward_response::Outcome::Error(error)) => Err(ApiError::from_item(&error)),
             _ => Ok(response.revision),
         }
     }

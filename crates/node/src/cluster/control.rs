@@ -21,7 +21,6 @@ use timberline_storage::ReplicaId;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use super::cleanup::Cleanup;
 use super::identity::Identity;
 use super::links::Links;
 use super::membership::Membership;
@@ -76,7 +75,6 @@ impl Reconciler {
             unknown: BTreeMap::new(),
             reach: ReachabilityCheck::default(),
             links: Links::default(),
-            cleanup: Cleanup::default(),
             transfers: JoinSet::new(),
         }
     }
@@ -125,7 +123,6 @@ pub(crate) struct Reconciler {
     unknown: BTreeMap<ReplicaId, (Instant, bool)>,
     reach: ReachabilityCheck,
     links: Links,
-    cleanup: Cleanup,
     /// Leadership transfers in progress.
     transfers: JoinSet<()>,
 }
@@ -174,7 +171,7 @@ impl Reconciler {
         }
         self.enable_storage_formats().await;
         reassign_led(&self.controller, &self.replicas, &mut self.commit_samples).await;
-        self.cleanup.run_pass(&self.controller).await;
+        super::cleanup::run_pass(&self.controller).await;
         if !self.controller.metadata.is_controller() {
             self.missing_since.clear();
             self.leaders_at = None;

@@ -8,8 +8,8 @@ use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_proto::v1::{InitProducerRequest, InitProducerResponse};
-use timberline_state::metadata::plan::{self, PERSISTED_GENERATIONS_LEVEL, Registration};
-use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN};
+use timberline_state::metadata::plan::{self, Registration};
+use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MIN};
 use timberline_storage::Store;
 use uuid::Uuid;
 
@@ -17,43 +17,13 @@ use crate::base::api_errors::prefer_storage_error;
 use crate::base::clock::Clock;
 use crate::base::lifecycle::Lifecycle;
 use crate::cluster::rollback::BootCheck;
-use crate::peer::KAFKA_VERSION;
 use crate::peer::calls::{self, Payload, PeerCall};
 use crate::replication::leadership::Topology;
 use crate::replication::metadata::frontend::Frontend;
 use crate::replication::partition::METADATA;
 
-/// The feature levels that this version supports.
-const FEATURES: (u32, u32) = (FEATURE_LEVEL_MIN, FEATURE_LEVEL_MAX);
-/// The feature levels assumed for a broker that is newer than the first release but does not report
-/// its levels.
-const FEATURES_UNREPORTED: (u32, u32) = (FEATURE_LEVEL_MIN, PERSISTED_GENERATIONS_LEVEL);
-
-/// The feature levels that a broker supports. Older brokers do not report them; the first release
-/// is recognized by its protocol version.
-fn features_of(topology: &Topology, identity: &pb::PeerIdentity) -> (u32, u32) {
-    if identity.feature_level_max > 0 {
-        let high = identity.feature_level_max;
-        return (identity.feature_level_min.clamp(1, high), high);
-    }
-    let id = identity.broker_id;
-    let spoken = topology.peers().and_then(|peers| peers.version_of(id));
-    let is_of_first_release = match spoken {
-        Some(version) => version < KAFKA_VERSION,
-        // The first release does not report a boot number either.
-        None => identity.boot == 0,
-    };
-    match is_of_first_release {
-        true => (FEATURE_LEVEL_MIN, FEATURE_LEVEL_MIN),
-        false => FEATURES_UNREPORTED,
-    }
-}
-
-/// The version of a broker that reports none. Such a broker expects this value in its registration,
-/// and as the controller it registers every broker with it.
-const UNREPORTED_VERSION: &str = "0.1.0";
-
-fn registration(identity: &pb::PeerIdentity, features: (u32, u32)) -> Option<Registration> {
+fn registration(identity: &pb::PeerIdentity) -> Option<Registration> {
+    let highest = identity.feature_level_max.max(FEATURE_LEVEL_MIN);
     Some(Registration {
         id: identity.broker_id,
         rack: identity.rack.clone(),
@@ -61,11 +31,11 @@ fn registration(identity: &pb::PeerIdentity, features: (u32, u32)) -> Option<Reg
         grpc: identity.grpc_address.clone(),
         peer: identity.peer_address.clone(),
         http: identity.http_address.clone(),
-        version: match identity.version.as_str() {
-            "" => UNREPORTED_VERSION.to_owned(),
-            version => version.to_owned(),
-        },
-        features,
+        version: identity.version.clone(),
+        features: (
+            identity.feature_level_min.clamp(FEATURE_LEVEL_MIN, highest),
+            highest,
+        ),
         boot: (identity.boot > 0).then_some(Boot {
             number: identity.boot,
             id: identity.boot_id,
@@ -76,7 +46,7 @@ fn registration(identity: &pb::PeerIdentity, features: (u32, u32)) -> Option<Reg
 
 /// Whether the broker's registration in the local metadata is up to date.
 pub(crate) fn is_registered(metadata: &Frontend, identity: &pb::PeerIdentity) -> bool {
-    registration(identity, FEATURES).is_some_and(|entry| entry.is_known(&metadata.table()))
+    registration(identity).is_some_and(|entry| entry.is_known(&metadata.table()))
 }
 
 /// Registers a broker. Runs on the controller.
@@ -88,7 +58,7 @@ pub(crate) async fn register(
     topology: &Topology,
     identity: &pb::PeerIdentity,
 ) -> Result<(), ApiError> {
-    let registration = registration(identity, features_of(topology, identity))
+    let registration = registration(identity)
         .ok_or_else(|| ApiError::invalid("directory_id", "a directory ID must be 16 bytes long"))?;
     if registration.is_known(&metadata.table()) {
         return Ok(());

@@ -12,7 +12,7 @@ use timberline_storage::RaftLog;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use crate::peer::{BOOTS_VERSION, PeerInfo, Peers};
+use crate::peer::PeerInfo;
 use crate::replication::leadership::Topology;
 use crate::replication::partition::{is_node_of, metadata_node};
 use timberline_state::metadata::table::Boot;
@@ -195,10 +195,9 @@ impl Identity {
         self.boot
     }
 
-    /// Whether to report the boot number. An older controller would never register it.
+    /// Whether to report the boot number. Only peers can check it.
     pub(crate) fn reports_boot(&self) -> bool {
-        let versions = self.topology.peers().map(Peers::versions);
-        versions.is_some_and(|versions| versions.common >= BOOTS_VERSION)
+        self.topology.peers().is_some()
     }
 
     /// Like [`Identity::identity`], without the boot number. The registered boot number must not be
@@ -218,16 +217,9 @@ impl Identity {
             true => self.boot,
             false => Boot::default(),
         };
-        let mut kafka = (self.identity.kafka.clone()).filter(|_| self.topology.supports_kafka());
-        if let Some(kafka) = &mut kafka
-            && !self.topology.supports_named_listeners()
-        {
-            kafka.named.clear();
-        }
         pb::PeerIdentity {
             boot: boot.number,
             boot_id: boot.id,
-            kafka,
             cluster_id: found
                 .as_ref()
                 .map(|found| found.cluster_id.clone())

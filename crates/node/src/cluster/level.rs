@@ -1,13 +1,12 @@
-//! Raises the feature level before persisting data that brokers of the first release cannot read or
-//! would not preserve.
+//! Raises the feature level on the first use of a feature of level 2.
 //!
 //! This applies to generations of classic consumer groups and to topics with
-//! `cleanup.policy=compact`. The first use raises the level. If such data already exists, the level
-//! rises as soon as all registered brokers support it.
+//! `cleanup.policy=compact`. If such a topic already exists, the level rises as soon as all
+//! registered brokers support it.
 
 use std::time::Duration;
 
-use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::error::ApiError;
 use timberline_state::metadata::plan::{self, PERSISTED_GENERATIONS_LEVEL};
 use timberline_state::metadata::table::{Table, Topic};
 use timberline_state::topic::config::is_compact_policy;
@@ -25,22 +24,16 @@ fn is_compact_only(topic: &Topic) -> bool {
     config.any(|(name, value)| is_compact_policy(name, value))
 }
 
-/// Whether a broker of the first release could delete data that must be retained.
-pub(crate) fn is_unsafe_for_first_release(table: &Table) -> bool {
-    table.feature_level() >= PERSISTED_GENERATIONS_LEVEL
-        || table.topics().any(|topic| is_compact_only(topic))
-}
-
-/// Returns the feature level of a new cluster. This is `wanted`, except if an initial broker is too
-/// old or if topics already exist. Topics exist when only the bootstrap command was lost.
+/// Returns the feature level of a new cluster. This is `wanted`, except if an initial broker does
+/// not support it or if topics already exist. Topics exist when only the bootstrap command was lost.
 pub(crate) fn at_bootstrap(table: &Table, wanted: u32) -> u32 {
     let is_new = table.topic_count() == 0 && plan::raise_feature_level(table, wanted).is_ok();
     if is_new { wanted } else { 0 }
 }
 
 impl Controller {
-    /// Whether the feature level excludes brokers of the first release.
-    pub(crate) fn excludes_first_release(&self) -> bool {
+    /// Whether the feature level permits storing the generations of classic groups.
+    pub(crate) fn persists_generations(&self) -> bool {
         self.metadata.table().feature_level() >= PERSISTED_GENERATIONS_LEVEL
     }
 
@@ -55,13 +48,7 @@ impl Controller {
         }
         let plan = |table: &Table| plan::raise_feature_level(table, level);
         let raised = match self.metadata.check_only(plan) {
-            Ok(_) if self.topology.supports_kafka() => {
-                self.metadata.change("", plan).await.map(drop)
-            }
-            Ok(_) => {
-                let message = "a connected broker is running an older version";
-                Err(ApiError::new(Reason::UnsupportedVersion, message))
-            }
+            Ok(_) => self.metadata.change("", plan).await.map(drop),
             Err(error) => Err(error),
         };
         // A concurrent call may have raised the level already.
@@ -74,7 +61,7 @@ impl Controller {
     /// Raises the feature level for a classic consumer group. If that fails, members must rejoin
     /// after a coordinator change.
     pub(crate) async fn raise_level_for_groups(&self) {
-        if self.excludes_first_release() {
+        if self.persists_generations() {
             return;
         }
         // One attempt at a time is enough. Other callers do not wait for it.
@@ -99,7 +86,7 @@ impl Controller {
         let is_due = {
             let table = self.metadata.table();
             table.feature_level() < PERSISTED_GENERATIONS_LEVEL
-                && is_unsafe_for_first_release(&table)
+                && table.topics().any(|topic| is_compact_only(topic))
                 && plan::raise_feature_level(&table, PERSISTED_GENERATIONS_LEVEL).is_ok()
         };
         if is_due && let Err(error) = self.raise_level(PERSISTED_GENERATIONS_LEVEL).await {

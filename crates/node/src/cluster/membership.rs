@@ -94,25 +94,9 @@ async fn rejoin(topology: &Topology, me: &pb::PeerIdentity) -> Option<Result<(),
 
 /// Updates this broker's registration. The next pass retries after a failure.
 async fn register_self(controller: &Controller, me: &pb::PeerIdentity) {
-    let Err(error) = controller.register_anywhere(me).await else {
-        return;
-    };
-    tracing::debug!(%error, "this broker's registration is not up to date yet");
-    if error.reason != Some(Reason::NoLeader) {
-        return;
+    if let Err(error) = controller.register_anywhere(me).await {
+        tracing::debug!(%error, "this broker's registration is not up to date yet");
     }
-    // Older brokers do not learn a new address from the peer handshake, so they cannot notify this
-    // broker of the controller. Register through them instead.
-    let live = controller.topology.connected_brokers();
-    let brokers = controller.topology.brokers();
-    let others = brokers.iter().filter(|(id, _)| **id != me.broker_id);
-    let others = others.filter(|(id, _)| live.contains(id));
-    join_anywhere(
-        &controller.topology,
-        me,
-        others.map(|(_, other)| &other.peer),
-    )
-    .await;
 }
 
 /// Tries to register through each broker until one succeeds. Otherwise returns the last error, or
@@ -156,9 +140,6 @@ async fn registration_status(topology: &Topology, me: &pb::PeerIdentity) -> Regi
     };
     let rejection = match result {
         Ok((Text(rejection), _)) => rejection,
-        Err(error) if error.reason == Some(Reason::NotSupported) => {
-            return RegistrationStatus::Unavailable;
-        }
         Err(_) => return RegistrationStatus::Unconfirmed,
     };
     match rejection.as_str() {

@@ -67,7 +67,7 @@ impl ReachabilityCheck {
         let missing = others().find_map(|(other, broker)| {
             let mut names = addresses.kafka.named.keys();
             let name = names.find(|name| !broker.kafka.named.contains_key(*name))?;
-            Some(format!("broker {other} has no listener {name} in kafka.listeners, so clients can get the addresses of another listener; give all brokers the same Kafka listeners, and upgrade them"))
+            Some(format!("broker {other} has no listener {name} in kafka.listeners, so clients can get the addresses of another listener; give all brokers the same Kafka listeners"))
         });
         warnings.set(WarningSubject::KafkaAddress, twin.or(text).or(missing));
     }

@@ -159,7 +159,6 @@ async fn send_report(replicas: &LocalReplicas, broker: i32, report: &pb::Damaged
         replicas.damage.record_report(report.clone());
     } else if let Some(peers) = replicas.topology.peers() {
         let sent = peers.call(broker, &calls::DAMAGED, report, CHECK_INTERVAL);
-        // Older brokers do not support this request.
         if let Err(error) = sent.await {
             tracing::debug!(broker, %error, "could not report damage");
         }

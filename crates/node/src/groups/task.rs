@@ -136,7 +136,7 @@ impl Service for GroupService {
     }
 
     fn refresh(&mut self, driver: &mut Driver<Groups>) {
-        let keeps_generations = driver.host.controller.excludes_first_release();
+        let keeps_generations = driver.host.controller.persists_generations();
         driver
             .runner
             .machine()
@@ -163,8 +163,6 @@ impl Service for GroupService {
         if let Input::Disconnected { link } = &request.input {
             self.links.remove(link);
         }
-        let upgrades = driver.host.controller.topology.supports_mixed_groups();
-        driver.runner.machine().allow_upgrades(upgrades);
         let repairs = matches!(
             request.input,
             Input::Repair { .. } | Input::DeleteGroup { .. }

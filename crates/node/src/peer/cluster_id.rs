@@ -7,8 +7,7 @@ use tonic::Request;
 
 use super::Peers;
 
-/// Header carrying the caller's cluster ID. Omitted by older releases and by brokers that have not
-/// joined a cluster.
+/// Header carrying the caller's cluster ID. Omitted by brokers that have not joined a cluster.
 const HEADER: &str = "timberline-cluster";
 
 impl Peers {

@@ -6,29 +6,13 @@ use uuid::Uuid;
 
 use super::convert::malformed;
 use super::limits::{SHARDS_MAX, TEXT_BYTES_MAX};
+use super::release::too_old;
 
-/// The oldest supported peer protocol version, that of the first release.
-pub(super) const VERSION_MIN: u32 = 3;
-/// The newest peer protocol version. A version's features are used once all brokers support it
-/// ([`super::Peers::versions`]). In every version, unknown requests get `NOT_SUPPORTED`.
-///
-/// - 4: forwarded calls carry their caller; brokers register each boot.
-/// - 5: brokers advertise Kafka listeners; classic group generations are stored in the groups log.
-/// - 6: one consumer group may have members of both protocols.
-/// - 7: each transaction of a producer may have its own epoch.
-/// - 8: brokers advertise named Kafka listeners.
-pub(crate) const VERSION_MAX: u32 = 8;
-/// The first protocol version in which controllers register each broker start.
-pub(crate) const BOOTS_VERSION: u32 = 4;
-/// The first version that supports the Kafka protocol.
-pub(crate) const KAFKA_VERSION: u32 = 5;
-/// The first protocol version that supports consumer groups whose members use different group
-/// protocols.
-pub(crate) const MIXED_GROUPS_VERSION: u32 = 6;
-/// The first version that supports per-transaction epochs and the related client calls.
-pub(crate) const TRANSACTION_EPOCHS_VERSION: u32 = 7;
-/// The first version in which controllers register the listeners of `kafka.listeners`.
-pub(crate) const NAMED_LISTENERS_VERSION: u32 = 8;
+/// The oldest supported peer protocol version, that of release 0.1.5. See [`super::release`].
+pub(super) const VERSION_MIN: u32 = 8;
+/// The newest peer protocol version. It has the messages of version 8, and proves that the broker
+/// runs 0.1.6 or later. In every version, unknown requests get `NOT_SUPPORTED`.
+pub(crate) const VERSION_MAX: u32 = 9;
 
 /// The error that a seed returns to peers that finished bootstrapping just before it did. Not
 /// logged as a warning.
@@ -55,16 +39,15 @@ pub(crate) struct Hello {
     /// The number of broker starts on the sender's data directory. A lower value than before
     /// indicates a copy or rollback (INV-6).
     pub(crate) boot: u64,
-    /// Distinguishes this broker start from a start on a copy of the data directory. 0 if not
-    /// reported.
+    /// Distinguishes this broker start from a start on a copy of the data directory.
     pub(crate) boot_id: u64,
-    /// The last group commit found in the journal at startup. 0 if not reported.
+    /// The last group commit found in the journal at startup.
     pub(crate) recovered_group_commit: u64,
     /// Whether the sender knows that its directory is an outdated copy.
     pub(crate) is_older: bool,
     /// The sender's rack.
     pub(crate) rack: String,
-    /// HOST:PORT of the sender's peer listener. Older brokers leave it empty.
+    /// HOST:PORT of the sender's peer listener.
     pub(crate) address: String,
     /// What the stream is for.
     pub(crate) lane: LaneId,
@@ -105,6 +88,9 @@ impl Hello {
         receiver: i32,
         newest: u32,
     ) -> Result<(Hello, u32), ApiError> {
+        if hello.version_max < VERSION_MIN {
+            return Err(too_old(hello.broker_id, "an older release"));
+        }
         let version = common_version(hello.version_min, hello.version_max, newest)?;
         if hello.receiver_broker_id != receiver {
             return Err(ApiError::new(
@@ -165,7 +151,7 @@ impl Hello {
 /// `UNSUPPORTED_VERSION`.
 fn common_version(min: u32, max: u32, newest: u32) -> Result<u32, ApiError> {
     let version = max.min(newest);
-    if version < min.max(VERSION_MIN) {
+    if version < min {
         return Err(ApiError::new(
             Reason::UnsupportedVersion,
             format!(

@@ -260,6 +260,9 @@ impl LinkConnection {
             let mut responses: Responses = responses.await.map_err(rejected)?;
             let first = responses.message().await.map_err(rejected)?;
             let accepted = self.check_accepted(first)?;
+            self.peers
+                .check_receiver(&self.address, connection, accepted.version)
+                .await?;
             self.version.store(accepted.version, Ordering::Relaxed);
             *self.directory.lock() = Uuid::from_slice(&accepted.directory_id).ok();
             Ok((accept, responses))
@@ -365,6 +368,7 @@ impl LinkConnection {
             Some(left_out) => {
                 // Only errors returned by a broker carry a reason.
                 let message = match reason {
+                    Some(Reason::UnsupportedVersion) => "a peer runs an incompatible release",
                     Some(_) => "refused by a peer",
                     None => "the connection to a peer broke, or no broker responds at its address",
                 };

@@ -8,8 +8,8 @@
 //!
 //! - `lane`: bounded send queues. `send_window`: their capacity for entries. `link`: connects and
 //!   tracks liveness.
-//! - `hello`, `sessions`, `cluster_id`: admission. `server`: the listener. `convert`: wire
-//!   encoding. `lengths`: corruption that checksums miss.
+//! - `hello`, `release`, `sessions`, `cluster_id`: admission. `server`: the listener. `convert`:
+//!   wire encoding. `lengths`: corruption that checksums miss.
 //! - `connection`: one HTTP/2 connection. `liveness`: shard heartbeats. `limits`: all bounds.
 //!   `stats`: counters.
 //!
@@ -35,6 +35,7 @@ mod lengths;
 mod limits;
 mod link;
 mod liveness;
+mod release;
 mod requests;
 mod send_window;
 mod server;
@@ -79,11 +80,9 @@ use stats::Counters;
 pub(crate) use convert::Condition;
 pub(crate) use convert::ShardHeartbeats;
 pub(crate) use handler::PeerHandler;
-pub(crate) use hello::{
-    BOOTS_VERSION, Hello, KAFKA_VERSION, LaneId, MIXED_GROUPS_VERSION, NAMED_LISTENERS_VERSION,
-    NO_CLUSTER_YET, TRANSACTION_EPOCHS_VERSION, VERSION_MAX,
-};
+pub(crate) use hello::{Hello, LaneId, NO_CLUSTER_YET, VERSION_MAX};
 pub(crate) use limits::PEER_CONNECTIONS_MAX;
+pub(crate) use release::check_release;
 
 pub(crate) use stats::PeerStats;
 
@@ -217,6 +216,7 @@ struct Shared {
     is_rolled_back: AtomicBool,
     journals: journals::Journals,
     sessions: Arc<sessions::Sessions>,
+    checked_senders: release::CheckedSenders,
 }
 
 #[derive(Clone)]
@@ -246,6 +246,7 @@ impl Peers {
                 is_rolled_back: AtomicBool::new(false),
                 journals: journals::Journals::default(),
                 sessions: Arc::default(),
+                checked_senders: release::CheckedSenders::default(),
             }),
         }
     }
@@ -514,6 +515,11 @@ impl Peers {
         timeout: Duration,
     ) -> Result<pb::ForwardResponse, ApiError> {
         let link = self.link(broker)?;
+        // A call needs no handshake, so it would reach a broker whose release was refused.
+        let refusal = link.priority.last_error.lock().clone();
+        if let Some(error) = refusal.filter(|at| at.reason == Some(Reason::UnsupportedVersion)) {
+            return Err(ApiError::new(Reason::PeerUnreachable, error.message));
+        }
         // The transport would report only a reset stream.
         let bytes = prost::Message::encoded_len(&request);
         if bytes > CALL_BYTES_MAX {
@@ -613,13 +619,6 @@ impl Peers {
             common: spoken.filter(|version| *version > 0).fold(newest, u32::min),
             newest,
         }
-    }
-
-    /// The last protocol version negotiated with a broker, if any.
-    pub(crate) fn version_of(&self, broker: i32) -> Option<u32> {
-        let links = self.shared.links.load();
-        let version = links.get(&broker)?.priority.version.load(Ordering::Relaxed);
-        (version > 0).then_some(version)
     }
 
     /// The peer transport's counters since startup.

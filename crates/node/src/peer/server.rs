@@ -80,12 +80,11 @@ struct Service {
 }
 
 impl Service {
-    /// Reads and validates the hello. Returns it, the negotiated version and whether checksums are
-    /// used.
+    /// Reads and validates the hello. Returns it and the negotiated version.
     async fn handshake(
         &self,
         inbound: &mut Streaming<pb::PeerMessage>,
-    ) -> Result<(Hello, u32, bool), ApiError> {
+    ) -> Result<(Hello, u32), ApiError> {
         let first = async {
             // Limit concurrent handshakes, because a first message can be as large as any other.
             // The semaphore is never closed.
@@ -110,7 +109,10 @@ impl Service {
         let (hello, version) =
             Hello::from_wire(hello, self.peers.broker_id(), self.peers.newest_version())?;
         self.handler.hello(&hello)?;
-        Ok((hello, version, checksum.is_some()))
+        self.peers.check_sender(&hello, version).await?;
+        // Checked last, so that an old release without checksums is told how to upgrade.
+        require_checksum(checksum)?;
+        Ok((hello, version))
     }
 }
 
@@ -126,11 +128,11 @@ impl PeerService for Service {
         let from = from.map(|origin| origin.address);
         let mut inbound = request.into_inner();
         let greeted = self.handshake(&mut inbound).await;
-        let entered = greeted.and_then(|(hello, version, has_checksums)| {
+        let entered = greeted.and_then(|(hello, version)| {
             let session = self.sessions.begin(&hello)?;
-            Ok((hello, version, has_checksums, session))
+            Ok((hello, version, session))
         });
-        let (hello, version, has_checksums, session) = entered.map_err(|error| {
+        let (hello, version, session) = entered.map_err(|error| {
             if error.message != NO_CLUSTER_YET
                 && let Some(left_out) = self
                     .rejections
@@ -147,7 +149,7 @@ impl PeerService for Service {
         let _ = responses.try_send(Ok(pb::PeerAnswer {
             answer: Some(accepted),
         }));
-        if hello.lane == LaneId::Priority && !hello.address.is_empty() {
+        if hello.lane == LaneId::Priority {
             let info = PeerInfo {
                 address: hello.address.clone(),
                 rack: hello.rack.clone(),
@@ -159,7 +161,6 @@ impl PeerService for Service {
         let receiver = Receiver {
             service: self.clone(),
             hello,
-            has_checksums,
             session,
             responses,
         };
@@ -174,7 +175,6 @@ impl PeerService for Service {
 struct Receiver {
     service: Service,
     hello: Hello,
-    has_checksums: bool,
     session: Session,
     responses: mpsc::Sender<Result<pb::PeerAnswer, Status>>,
 }
@@ -252,9 +252,7 @@ impl Receiver {
             }
             None => return Err(malformed("a message of an unknown kind")),
         };
-        if self.has_checksums && message.checksum.is_none() {
-            return Err(malformed("a message is missing its checksum"));
-        }
+        require_checksum(message.checksum)?;
         let batch = convert::read_batch(bytes, message.checksum)?;
         if !batch.messages.is_empty() {
             self.service.peers.counters().received(batch.messages.len());
@@ -283,6 +281,13 @@ impl Receiver {
                 .leaderships(self.hello.broker_id, batch.leaderships);
         }
         Ok(())
+    }
+}
+
+fn require_checksum(checksum: Option<u32>) -> Result<(), ApiError> {
+    match checksum {
+        Some(_) => Ok(()),
+        None => Err(malformed("a message is missing its checksum")),
     }
 }
 

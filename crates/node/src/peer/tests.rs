@@ -313,7 +313,7 @@ fn a_handle_that_is_not_started_drops_and_counts() {
     assert_eq!(peers.stats().messages_dropped, 1);
 }
 
-/// A first-release broker is simulated by capping the protocol version.
+/// A broker of release 0.1.5 is simulated by capping the protocol version.
 #[test]
 fn brokers_use_the_oldest_brokers_protocol_version_until_it_is_upgraded() {
     let mut a = Node::start(1);
@@ -345,6 +345,27 @@ fn brokers_use_the_oldest_brokers_protocol_version_until_it_is_upgraded() {
     b.wait_connected(1);
     assert_eq!(a.peers.versions(), versions(newest, newest));
     assert_eq!(b.peers.versions(), versions(newest, newest));
+}
+
+#[test]
+fn a_release_before_the_oldest_peer_is_refused_in_both_directions() {
+    let mut a = Node::start(1);
+    let mut b = Node::start_as(PeerIdentity {
+        version: hello::VERSION_MIN,
+        ..Node::identity(2)
+    });
+    "0.1.4+7daa50fe".clone_into(&mut b.seen.identity.lock().version);
+    a.know(&[(2, &b.address)]);
+    b.know(&[(1, &a.address)]);
+    for (node, other) in [(&a, 2), (&b, 1)] {
+        let error = node.wait_state(other, |state| {
+            assert!(!state.priority && !state.bulk, "{state:?}");
+            (state.last_error).filter(|error| error.reason == Some(Reason::UnsupportedVersion))
+        });
+        assert!(error.message.starts_with("broker 2 runs 0.1.4,"), "{error}");
+    }
+    let _b = b.upgrade();
+    a.wait_connected(2);
 }
 
 #[test]

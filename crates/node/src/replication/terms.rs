@@ -11,7 +11,6 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use timberline_consensus::{ConfigEntry, Member};
-use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use uuid::Uuid;
 
@@ -166,14 +165,7 @@ async fn terms_of(
         .await
     {
         Ok(reported) => reported.partitions,
-        // Rely on heartbeat responses instead: the leader steps down without them.
-        Err(error) if is_unsupported(&error) => requested.partitions,
         Err(_) => Vec::new(),
     };
     (broker, reported)
-}
-
-/// Whether the peer is too old to support the request.
-pub(crate) fn is_unsupported(error: &ApiError) -> bool {
-    error.reason == Some(Reason::NotSupported)
 }

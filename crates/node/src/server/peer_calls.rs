@@ -21,7 +21,6 @@ use crate::base::clock;
 use crate::cluster::compaction::reports;
 use crate::cluster::controller::register;
 use crate::cluster::identity::{DirectoryHistory, Identity};
-use crate::cluster::level::is_unsafe_for_first_release;
 use crate::cluster::reassign::finish_reassign;
 use crate::cluster::rollback::OLDER_COPY;
 use crate::cluster::{cleanup, membership, repair, space, survivor};
@@ -30,7 +29,7 @@ use crate::node::Node;
 use crate::node::canary;
 use crate::peer::calls::{Inbound, Text};
 use crate::peer::{
-    Condition, Hello, NO_CLUSTER_YET, PeerHandler, PeerInfo, Peers, ShardHeartbeats,
+    Condition, Hello, NO_CLUSTER_YET, PeerHandler, PeerInfo, Peers, ShardHeartbeats, check_release,
 };
 use crate::queues::{QUEUES_TOPIC, leader};
 use crate::registry;
@@ -92,11 +91,6 @@ impl PeerCalls {
         (envelope.to != 0).then_some(ReplicaId(envelope.to))
     }
 
-    fn is_unsafe_for_first_release(&self) -> bool {
-        let node = self.node.get().and_then(Weak::upgrade);
-        node.is_some_and(|node| is_unsafe_for_first_release(&node.metadata.table()))
-    }
-
     /// Whether a data directory was abandoned.
     fn is_abandoned(&self, directory: Uuid) -> bool {
         let node = self.node.get().and_then(Weak::upgrade);
@@ -132,6 +126,7 @@ impl PeerCalls {
         let throttle = |data: &[u8]| node.replicas.shards.throttle.wait(data.len() as u64, false);
         match inbound {
             Inbound::Register(identity, encode) => {
+                check_release(&identity)?;
                 register(&node.metadata, &node.topology, &identity)
                     .await
                     .map(encode)
@@ -303,14 +298,9 @@ impl PeerHandler for PeerCalls {
         if self.is_abandoned(hello.directory) {
             return Err(plan::directory_abandoned(hello.broker_id));
         }
-        // Only the first release reports no boot ID.
-        if hello.boot_id == 0 && self.is_unsafe_for_first_release() {
-            let message = "this cluster stores data that brokers of the first release would delete: start a newer version";
-            return Err(ApiError::new(Reason::UnsupportedVersion, message));
-        }
         let brokers = self.topology.brokers();
         let known = brokers.get(&hello.broker_id);
-        if hello.boot_id > 0 && !hello.is_older {
+        if !hello.is_older {
             let start = Boot {
                 number: hello.boot,
                 id: hello.boot_id,
@@ -460,6 +450,10 @@ impl PeerHandler for PeerCalls {
         if let Some(member) = requester.filter(|requester| !requester.cluster_id.is_empty()) {
             (self.identity).record_caller(&member.peer_address, &member.seeds);
         }
+        // Without this response, an older seed cannot bootstrap a cluster with this broker.
+        if self.identity.own_cluster().is_none() {
+            requester.map_or(Ok(()), check_release)?;
+        }
         // A broker's request to a seed address may have looped back to the same broker only because
         // the real seed is down.
         if requester
@@ -512,6 +506,7 @@ impl PeerHandler for PeerCalls {
         let identity = request.broker.ok_or_else(|| {
             ApiError::invalid("broker", "the joining broker's identity is required")
         })?;
+        check_release(&identity)?;
         node.controller.register_anywhere(&identity).await?;
         let found = self.identity.own_cluster();
         let peers = self.topology.brokers();

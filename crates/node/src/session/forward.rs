@@ -28,7 +28,7 @@ const CONTROLLER_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for a call forwarded to a coordinator.
 const COORDINATOR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Inter-broker aliases of call names, required by released brokers.
+/// Names under which brokers of release 0.1.5 forward the console's calls. They accept both names.
 const ALIASES: [(&str, &str); 2] = [
     ("internal.Console.Events", "ListEvents"),
     ("internal.Console.Produce", "ProduceOnce"),
@@ -104,10 +104,7 @@ impl Session {
         let peers = self.node.topology.peers().ok_or_else(|| {
             ApiError::new(Reason::UnknownBroker, "no other brokers are available")
         })?;
-        let mut forwarded = self.forward_request(request);
-        if let Some((alias, _)) = ALIASES.iter().find(|(_, name)| *name == C::NAME) {
-            forwarded.method = (*alias).to_owned();
-        }
+        let forwarded = self.forward_request(request);
         Payload::from_bytes(peers.request_within(broker, forwarded, timeout).await?)
     }
 

@@ -53,26 +53,11 @@ pub struct TransactionEnd {
 const COORDINATOR_WAIT: Duration = Duration::from_secs(1);
 
 impl Session {
-    /// Whether the feature level enables transactions, which implies that all brokers support them.
-    pub fn has_transactions(&self) -> bool {
-        self.node.metadata.table().feature_level() >= TRANSACTIONS_LEVEL
-    }
-
-    /// Whether the feature level enables tiered storage.
-    pub fn has_tiering(&self) -> bool {
-        self.node.metadata.table().feature_level() >= TIER_LEVEL
-    }
-
-    /// Whether all brokers support [`Epochs::PerTransaction`].
-    pub fn supports_per_transaction_epochs(&self) -> bool {
-        self.node.topology.supports_transaction_epochs()
-    }
-
     /// The broker that coordinates a transactional ID.
     ///
     /// # Errors
-    /// `NO_COORDINATOR`, `PERMISSION_DENIED`; `UNSUPPORTED_VERSION` while a broker runs an older
-    /// version.
+    /// `NO_COORDINATOR`, `PERMISSION_DENIED`; `UNSUPPORTED_VERSION` while a registered broker does
+    /// not support transactions.
     pub async fn transaction_coordinator(&self, id: &str) -> Result<i32, ApiError> {
         self.allow(Operation::Describe, Resource::TransactionalId(id))?;
         self.node.transactions.coordinator(id).await
@@ -257,7 +242,6 @@ impl Session {
                 group_id: group.to_owned(),
                 cause: format!("in its transaction, {}", error.message),
             });
-            // A coordinator of an older release does not know the call.
             let _ = tokio::time::timeout(TIMEOUT, Box::pin(report)).await;
         }
         result

@@ -79,15 +79,10 @@ async fn cluster_evidence(replicas: &LocalReplicas) -> Result<pb::StoreEvidence,
     let request = |broker| peers.call(broker, &calls::STORE_EVIDENCE, &(), RESPONSE_TIMEOUT);
     let requests: Vec<_> = other_brokers(replicas).into_iter().map(request).collect();
     for response in join_all(requests).await {
-        match response {
-            Ok(evidence) => {
-                all.led.extend(evidence.led);
-                all.followed.extend(evidence.followed);
-                all.damaged.extend(evidence.damaged);
-            }
-            Err(error) if error.reason == Some(Reason::NotSupported) => {}
-            Err(error) => return Err(error),
-        }
+        let evidence = response?;
+        all.led.extend(evidence.led);
+        all.followed.extend(evidence.followed);
+        all.damaged.extend(evidence.damaged);
     }
     Ok(all)
 }
@@ -231,7 +226,6 @@ async fn publish(
         match response {
             Ok(response) if response.found == [true] => readers += 1,
             Ok(_) => problems.push(format!("broker {broker} sees another location")),
-            Err(error) if error.reason == Some(Reason::NotSupported) => {}
             Err(error) => problems.push(format!("broker {broker}: {}", error.message)),
         }
     }

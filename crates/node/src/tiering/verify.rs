@@ -81,17 +81,13 @@ async fn check(
         &request,
         timeout + CALL_TIMEOUT,
     );
-    response.await.unwrap_or_else(|error| {
-        let cause = match error.reason {
-            Some(Reason::NotSupported) => "this broker must be upgraded first".to_owned(),
-            _ => error.message,
-        };
-        v1::BrokerStoreReport {
+    response
+        .await
+        .unwrap_or_else(|error| v1::BrokerStoreReport {
             broker_id: broker,
             url: String::new(),
-            checks: vec![failed("response", format!("unknown: {cause}"))],
-        }
-    })
+            checks: vec![failed("response", format!("unknown: {}", error.message))],
+        })
 }
 
 async fn find(

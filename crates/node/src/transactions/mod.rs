@@ -158,7 +158,8 @@ impl Transactions {
     /// necessary.
     ///
     /// # Errors
-    /// `NO_COORDINATOR`; `UNSUPPORTED_VERSION` while a broker runs an older version.
+    /// `NO_COORDINATOR`; `UNSUPPORTED_VERSION` while a registered broker does not support
+    /// transactions.
     pub(crate) async fn coordinator(&self, name: &str) -> Result<i32, ApiError> {
         self.enable().await?;
         Ok(match self.find(name)? {

@@ -64,7 +64,7 @@ pub(super) fn previewed(
     })
 }
 
-/// Refers to a topic that is unchanged since its preview. An older controller does not check that.
+/// Refers to a topic that is unchanged since its preview.
 fn unchanged(cluster: &Overview, name: &str, precondition: &str) -> Result<v1::TopicRef, ApiError> {
     let topic = find_topic(cluster, name)?;
     check_unchanged(&json!(precondition), &json!(topic.precondition()))?;

@@ -408,8 +408,6 @@ async fn removed_replicas_are_neither_listed_nor_redirected_to() {
     .await;
 }
 
-/// Brokers running the first release would delete a compacted topic's records and lose classic
-/// group generations.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_compacted_topic_or_classic_group_raises_the_feature_level() {
     for is_group in [false, true] {

@@ -250,7 +250,6 @@ fn whole_point(
     let offset = own_offset.max(settings.producer_id_offset) + lead;
     let keeps_offset = replicas.metadata.table().feature_level() >= plan::STANDBY_LEVEL;
     let template = pb::TopicRestore {
-        fenced_below: issued.max(producer_id_floor() + offset + PRODUCER_IDS_RESERVED),
         stays_remote: request.records() == Records::StayInSource,
         is_branch: request.kind == Kind::Branch,
         ..pb::TopicRestore::default()
@@ -264,7 +263,7 @@ fn whole_point(
         cluster: Some(pb::RestoredFrom {
             cluster_id: source.archive.cluster().to_owned(),
             point: Some(point_ref(info.id)),
-            fenced_below: template.fenced_below,
+            fenced_below: issued.max(producer_id_floor() + offset + PRODUCER_IDS_RESERVED),
             producer_id_offset: if keeps_offset { offset } else { 0 },
         }),
         group_configs: settings.group_configs,

@@ -45,10 +45,6 @@ pub(super) fn finalize(
     // Producers may have started while the point was read.
     if let Some(from) = &mut restore.cluster {
         from.fenced_below = from.fenced_below.max(table.next_producer_id());
-        // Older brokers read it from the topics.
-        for topic in (restore.topics.iter_mut()).filter_map(|at| at.restore.as_mut()) {
-            topic.fenced_below = from.fenced_below;
-        }
     }
     place(replicas, table, restore)
 }

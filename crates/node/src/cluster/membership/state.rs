@@ -23,7 +23,7 @@ pub(crate) enum RegistrationStatus {
     Removed(String),
     /// The status cannot be checked against current metadata now.
     Unconfirmed,
-    /// The peers do not support the request, or the local metadata lists no peers yet.
+    /// The local metadata lists no peers yet.
     Unavailable,
 }
 

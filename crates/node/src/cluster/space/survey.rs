@@ -111,7 +111,6 @@ pub(crate) async fn collect(replicas: &LocalReplicas) -> Arc<Usage> {
                         .map(|size| (size.replica_id, size)),
                 );
             }
-            Err(error) if error.reason == Some(Reason::NotSupported) => {}
             Err(_) => continue,
         }
         survey

@@ -29,18 +29,19 @@ fn hello(broker_id: i32, receiver: i32) -> pb::PeerHello {
 }
 
 fn greeting(hello: pb::PeerHello) -> pb::PeerMessage {
+    let bytes = prost::Message::encode_to_vec(&hello);
     pb::PeerMessage {
-        message: Some(pb::peer_message::Message::Hello(
-            prost::Message::encode_to_vec(&hello).into(),
-        )),
-        checksum: None,
+        checksum: Some(crc32c::crc32c(&bytes)),
+        message: Some(pb::peer_message::Message::Hello(bytes.into())),
     }
 }
 
+/// A batch without frames, so that the checksum covers all of it.
 fn batch(bytes: impl Into<bytes::Bytes>) -> pb::PeerMessage {
+    let bytes = bytes.into();
     pb::PeerMessage {
-        message: Some(pb::peer_message::Message::Batch(bytes.into())),
-        checksum: None,
+        checksum: Some(crc32c::crc32c(&bytes)),
+        message: Some(pb::peer_message::Message::Batch(bytes)),
     }
 }
 
@@ -141,6 +142,13 @@ fn a_malformed_stream_is_closed_without_affecting_others() {
     );
     let forged = [
         (batch("garbage"), Reason::MalformedMessage),
+        (
+            pb::PeerMessage {
+                checksum: None,
+                ..batch("")
+            },
+            Reason::MalformedMessage,
+        ),
         (batch([0x0a, 0].repeat(5000)), Reason::MalformedMessage),
         (batch(vec![0x0a, 2, 0x10, 1]), Reason::MalformedMessage),
         (pb::PeerMessage::default(), Reason::MalformedMessage),

@@ -120,6 +120,8 @@ pub(super) struct Recorder {
     held: tokio::sync::watch::Sender<bool>,
     /// The ID of a broker removed from the cluster, or 0 for none.
     removed: AtomicI32,
+    /// The identity in status responses.
+    pub(super) identity: Mutex<pb::PeerIdentity>,
 }
 
 impl Recorder {
@@ -249,6 +251,7 @@ impl PeerHandler for Recorder {
     async fn status(&self, _: pb::StatusRequest) -> Result<pb::StatusResponse, ApiError> {
         Ok(pb::StatusResponse {
             founded: CLUSTER.to_owned(),
+            answerer: Some(self.identity.lock().clone()),
             ..Default::default()
         })
     }
@@ -343,10 +346,14 @@ impl Node {
             .build()
             .unwrap();
         let seen = Arc::new(Recorder::default());
-        let peers = Peers::new(identity.clone(), 2, None);
+        *seen.identity.lock() = pb::PeerIdentity {
+            broker_id: identity.broker_id,
+            directory_id: identity.directory.as_bytes().to_vec().into(),
+            version: "0.1.5".to_owned(),
+            ..Default::default()
+        };
         let (ended, serving) = mpsc::channel();
-        let bound = runtime.block_on(async {
-            peers.start(Arc::clone(&seen) as Arc<dyn PeerHandler>);
+        let (peers, bound) = runtime.block_on(async {
             let lifecycle = Lifecycle::new();
             let opened = Listener::open(
                 (address.parse().unwrap(), "listen.peer"),
@@ -356,12 +363,22 @@ impl Node {
                 &lifecycle,
             );
             let (listener, bound) = opened.await.unwrap();
+            let address = bound.to_string();
+            let peers = Peers::new(
+                PeerIdentity {
+                    address,
+                    ..identity.clone()
+                },
+                2,
+                None,
+            );
+            peers.start(Arc::clone(&seen) as Arc<dyn PeerHandler>);
             let task = peers.serve(listener).unwrap();
             tokio::spawn(async move {
                 let _ = task.await;
                 let _ = ended.send(());
             });
-            bound
+            (peers, bound)
         });
         let address = bound.to_string();
         Node {

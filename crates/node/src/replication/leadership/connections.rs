@@ -15,7 +15,7 @@ pub(super) struct Connections {
     me: i32,
     /// Brokers that this one is connected to, itself included.
     connected: BTreeSet<i32>,
-    /// The connections that each peer last reported. Older brokers report none.
+    /// The connections that each peer last reported.
     reported: BTreeMap<i32, BTreeSet<i32>>,
     /// When each pair of otherwise reachable brokers became disconnected. The lower ID comes first.
     disconnected_since: BTreeMap<(i32, i32), Instant>,

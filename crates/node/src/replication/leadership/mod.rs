@@ -38,9 +38,7 @@ use uuid::Uuid;
 
 use self::connections::Connections;
 use crate::base::events::{Events, Kind};
-use crate::peer::{
-    KAFKA_VERSION, MIXED_GROUPS_VERSION, NAMED_LISTENERS_VERSION, Peers, TRANSACTION_EPOCHS_VERSION,
-};
+use crate::peer::Peers;
 use crate::replication::partition::{Directory, LeaderState, LocalReader, METADATA, Partition};
 
 pub(crate) use self::freshness::{Confirmed, MetadataFreshness};
@@ -197,33 +195,6 @@ impl Topology {
 
     pub(crate) fn peers(&self) -> Option<&Peers> {
         self.peers.as_ref()
-    }
-
-    /// Whether all connected brokers support the Kafka protocol and the log entries that it
-    /// introduces.
-    pub(crate) fn supports_kafka(&self) -> bool {
-        self.all_support(KAFKA_VERSION)
-    }
-
-    /// Whether all connected brokers support consumer groups whose members use different group
-    /// protocols.
-    pub(crate) fn supports_mixed_groups(&self) -> bool {
-        self.all_support(MIXED_GROUPS_VERSION)
-    }
-
-    /// Whether all connected brokers support per-transaction epochs.
-    pub(crate) fn supports_transaction_epochs(&self) -> bool {
-        self.all_support(TRANSACTION_EPOCHS_VERSION)
-    }
-
-    /// Whether all connected brokers keep the addresses of named Kafka listeners.
-    pub(crate) fn supports_named_listeners(&self) -> bool {
-        self.all_support(NAMED_LISTENERS_VERSION)
-    }
-
-    fn all_support(&self, version: u32) -> bool {
-        let peers = self.peers.as_ref();
-        peers.is_none_or(|peers| peers.versions().common >= version)
     }
 
     /// The brokers registered in the metadata.

@@ -10,8 +10,7 @@ use uuid::Uuid;
 
 use crate::session::Session;
 
-/// Raises the feature level before the first user or ACL is stored, because older brokers cannot
-/// read them.
+/// Raises the feature level before the first user or ACL is stored.
 ///
 /// # Errors
 /// `UNSUPPORTED_VERSION`, naming a broker that is too old.
@@ -20,7 +19,7 @@ async fn enable_feature(
     plan: impl FnOnce(&Table) -> Result<Command, ApiError>,
 ) -> Result<(), ApiError> {
     let metadata = &session.node.metadata;
-    // Validate first, so that an invalid request does not lock out older brokers.
+    // Validate first, so that an invalid request does not raise the level.
     metadata.check_only(plan)?;
     session.node.controller.raise_level(ACCESS_LEVEL).await?;
     if metadata.table().access().secret.is_empty() {

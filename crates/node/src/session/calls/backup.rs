@@ -219,7 +219,7 @@ pub(super) fn suspect((topic, partition): (Uuid, u32), damage: &Damage) -> pb::P
     }
 }
 
-/// Lets the controller mark the damaged points and repair the next one. An older one cannot.
+/// Lets the controller mark the damaged points and repair the next one.
 pub(super) async fn report(session: &Session, damage: Vec<pb::PointDamage>) {
     if !damage.is_empty() {
         let _ = session.call(pb::ReportDamageRequest { damage }).await;

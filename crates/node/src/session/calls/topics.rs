@@ -59,7 +59,7 @@ async fn create_at(
         .with_field("name"));
     }
     session.allow_delivery(Resource::Topic(&request.name), request.config.get(TARGET))?;
-    let keeps = needs_retention_level(node, request.config.iter())?;
+    let keeps = needs_retention_level(node, request.config.iter());
     let factor = usize::try_from(request.replication_factor)
         .ok()
         .filter(|factor| *factor > 0);
@@ -247,7 +247,7 @@ pub(super) async fn configure(
     for (_, target) in set.clone().filter(|(key, _)| *key == TARGET) {
         session.allow_delivery(Resource::Named(request.topic.as_ref()), Some(target))?;
     }
-    let keeps = needs_retention_level(node, set)?;
+    let keeps = needs_retention_level(node, set);
     let plan = |table: &_| {
         let topic = plan::resolve(table, request.topic.as_ref())?;
         topic.check_precondition(&request.precondition)?;
@@ -280,31 +280,19 @@ fn only_compacts(changes: &[v1::ConfigChange]) -> bool {
     })
 }
 
-/// Whether the feature level must be raised, because the configuration retains records that a
-/// first-release broker would delete.
-///
-/// # Errors
-/// `NOT_SUPPORTED` while such a broker is connected.
+/// Whether the configuration makes a topic compacted, for which the feature level must be raised.
 fn needs_retention_level<'a>(
     node: &Node,
     mut config: impl Iterator<Item = (&'a String, &'a String)>,
-) -> Result<bool, ApiError> {
-    let keeps = config.any(|(name, value)| is_compact_policy(name, value));
-    if !keeps || node.controller.excludes_first_release() {
-        return Ok(false);
-    }
-    if node.topology.supports_kafka() {
-        return Ok(true);
-    }
-    let message = "cleanup.policy=compact can be set once all brokers run this version";
-    Err(ApiError::new(Reason::NotSupported, message))
+) -> bool {
+    !node.controller.persists_generations()
+        && config.any(|(name, value)| is_compact_policy(name, value))
 }
 
-/// Raises the feature level to exclude brokers that run the first release. If such a broker is
-/// offline and prevents the change, that broker is still rejected until it is upgraded.
+/// If an offline broker's registration prevents the change, the controller repeats it later.
 async fn raise_retention_level(controller: &Controller) {
     if let Err(error) = controller.raise_level(PERSISTED_GENERATIONS_LEVEL).await {
-        tracing::warn!(%error, "could not raise the feature level; brokers of the first release are still rejected");
+        tracing::warn!(%error, "could not raise the feature level for a compacted topic");
     }
 }
 

@@ -1,7 +1,7 @@
 //! Routes transaction calls to the local or remote coordinator of the transactional ID.
 
 use futures::future::join_all;
-use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::error::ApiError;
 use timberline_proto::v1::{
     AbortTransactionRequest, AbortTransactionResponse, AddOffsetsRequest, BeginProducerRequest,
     BeginProducerResponse, CommitResponse, DescribeTransactionRequest, DescribeTransactionResponse,
@@ -45,10 +45,6 @@ pub(super) async fn begin_producer(
             "transactional_id",
             "the transactional ID is empty",
         ));
-    }
-    if !session.supports_per_transaction_epochs() {
-        let message = "a broker of an older version is in the cluster: upgrade it first";
-        return Err(ApiError::new(Reason::UnsupportedVersion, message));
     }
     session
         .at_coordinator(&request, begin_producer_locally)

@@ -71,10 +71,8 @@ pub struct Groups {
     sweep: Sweep,
     /// The highest metadata revision that any record refers to.
     revision: u64,
-    /// Classic generations are persisted, because all brokers can read such records.
+    /// Classic generations are persisted, because the feature level permits it.
     persists_generations: bool,
-    /// Live upgrade from the classic protocol is allowed, because all brokers support mixed groups.
-    upgrades: bool,
     /// Transactional producer state.
     producers: transactions::Producers,
     /// Inconsistencies found during replay.
@@ -94,7 +92,6 @@ struct Context<'a> {
     timers: &'a mut Timers,
     due: &'a mut BTreeSet<(u64, Arc<str>)>,
     persists_generations: bool,
-    upgrades: bool,
     out: &'a mut Output,
     events: &'a mut Vec<events::MembershipEvent>,
 }
@@ -112,7 +109,6 @@ impl Groups {
             sweep: Sweep::default(),
             revision: 0,
             persists_generations: false,
-            upgrades: false,
             producers: transactions::Producers::default(),
             inconsistent: Inconsistencies::default(),
             out: Output::default(),
@@ -140,7 +136,6 @@ impl Groups {
             timers: &mut self.timers,
             due: &mut self.due,
             persists_generations: self.persists_generations,
-            upgrades: self.upgrades,
             out: &mut self.out,
             events: &mut self.events,
         };
@@ -351,11 +346,6 @@ impl Groups {
     /// Enables persisting classic generations. Otherwise members rejoin after a coordinator change.
     pub fn persist_generations(&mut self, keeps: bool) {
         self.persists_generations = keeps;
-    }
-
-    /// Sets whether a group may mix classic members with members that use server-side assignment.
-    pub fn allow_upgrades(&mut self, allows: bool) {
-        self.upgrades = allows;
     }
 
     fn handle_classic(

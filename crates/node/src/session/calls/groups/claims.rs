@@ -75,23 +75,7 @@ impl Session {
         command: pb::QueueCommand,
     ) -> Result<pb::QueueReply, ApiError> {
         let broker = Session::new(&self.node, crate::session::Caller::broker());
-        match broker.call(command.clone()).await {
-            // An older coordinator takes no claims.
-            Err(error) if error.reason == Some(Reason::NotSupported) => {
-                let group_id = command.group_id.clone();
-                let request = timberline_proto::v1::DescribeGroupRequest {
-                    group_id,
-                    no_lag: true,
-                };
-                match broker.call(request).await {
-                    Err(error) if error.reason == Some(Reason::UnknownGroup) => {}
-                    Err(error) => return Err(error),
-                    Ok(_) => return Err(wrong_type(&command.group_id, "consumer group", "queue")),
-                }
-                Box::pin(self.node.queues.coordinators.call(command)).await
-            }
-            reply => reply,
-        }
+        broker.call(command).await
     }
 }
 

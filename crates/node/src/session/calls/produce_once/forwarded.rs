@@ -60,10 +60,6 @@ impl Forwarded {
                 Err(error) => outcomes.resize(self.indexes.len(), Err(error.to_item())),
             }
         }
-        // A leader of version 0.1.1 or earlier reports the failure of the batch for only some records.
-        if is_idempotent && let Some(failed) = outcomes.iter().find(|one| one.is_err()).cloned() {
-            outcomes.fill(failed);
-        }
         Ok(outcomes)
     }
 }

@@ -149,9 +149,6 @@ impl Group {
         context: &mut Context<'_>,
     ) -> Result<(), Error> {
         if !self.members.is_empty() {
-            if !context.upgrades {
-                return Err(Error::OtherProtocol);
-            }
             let reply = match request {
                 ClassicRequest::Leave(members) => Reply::Left(self.evict_named(&members, context)),
                 _ => Reply::ServerAssigned,

@@ -38,7 +38,7 @@ impl Group {
             .members
             .values()
             .flat_map(|member| &member.protocols);
-        if !context.upgrades || ways.any(|(name, _)| !REPLACEABLE.contains(&&**name)) {
+        if ways.any(|(name, _)| !REPLACEABLE.contains(&&**name)) {
             return Err(Error::OtherProtocol);
         }
         let namesake = classic.members.get(&join.new_id);

@@ -16,7 +16,6 @@ const SESSION_MS: u64 = 10_000;
 fn world() -> World {
     let mut world = World::new(topics(1, &[("t", 1, 6)]));
     world.core.persist_generations(true);
-    world.core.allow_upgrades(true);
     world
 }
 
@@ -263,7 +262,6 @@ fn protocol_upgrade_preserves_assignments() {
     assert!(!format!("{received:?}").contains("End"), "{received:?}");
     assert_eq!(world.reply(waits).unwrap().unwrap_err(), Error::Rebalancing);
     for snapshot in [false, true] {
-        world.core.allow_upgrades(true);
         let heartbeat = world.send_request(ClassicRequest::Heartbeat(named("a", 1)));
         assert!(matches!(
             world.reply(heartbeat),
@@ -281,18 +279,13 @@ fn protocol_upgrade_preserves_assignments() {
 
 #[test]
 fn groups_with_custom_assignors_are_not_upgraded() {
-    for supported in [true, false] {
-        let mut world = world();
-        world.core.allow_upgrades(supported);
-        let mut worker = join_request("", "w", Some("one"));
-        if supported {
-            worker.protocols = vec![("stream".into(), Bytes::new())];
-        }
-        world.classic_join(worker);
-        let link = world.join(join("g", "new", "t"));
-        let received = world.take(link);
-        assert!(format!("{received:?}").contains("OtherProtocol"));
-    }
+    let mut world = world();
+    let mut worker = join_request("", "w", Some("one"));
+    worker.protocols = vec![("stream".into(), Bytes::new())];
+    world.classic_join(worker);
+    let link = world.join(join("g", "new", "t"));
+    let received = world.take(link);
+    assert!(format!("{received:?}").contains("OtherProtocol"));
 }
 
 #[test]
@@ -316,7 +309,6 @@ fn generation_survives_coordinator_failover() {
         }
         world.fail_over();
         world.core.persist_generations(true);
-        world.core.allow_upgrades(true);
         assert_eq!(world.classic_heartbeat("a", 1), Ok(()));
         let b = world.sync("b", 1, &[]);
         assert_eq!(assignment(world.reply(b)), "[3, 4, 5]");
@@ -496,7 +488,6 @@ fn random_runs_converge_with_one_consumer_per_partition() {
                 2 => {
                     world.fail_over();
                     world.core.persist_generations(true);
-                    world.core.allow_upgrades(true);
                     for client in clients.values_mut() {
                         // The connection broke, so the client retries.
                         client.pending_call = None;

@@ -62,7 +62,6 @@ impl Mix {
         };
         let mut world = World::with(topics(1, &[("t", 1, 3), ("u", 2, 2)]), settings);
         world.core.persist_generations(true);
-        world.core.allow_upgrades(true);
         Mix {
             rng: Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1),
             world,
@@ -352,9 +351,8 @@ impl Mix {
             95..=97 => self.fail_over(),
             98 => self.world.pass(self.rng.below(8) * DAY_MS),
             _ => {
-                let (keeps, allows) = (self.rng.one_in(2), self.rng.one_in(2));
+                let keeps = self.rng.one_in(2);
                 self.world.core.persist_generations(keeps);
-                self.world.core.allow_upgrades(allows);
             }
         }
     }
@@ -363,7 +361,6 @@ impl Mix {
         let rng = &mut self.rng;
         self.world.crash(|of| rng.below(of as u64 + 1) as usize);
         self.world.core.persist_generations(true);
-        self.world.core.allow_upgrades(true);
         // Requests sent before the failover get no response.
         self.pending_calls.clear();
         self.world.responses.clear();
@@ -522,7 +519,6 @@ fn check_changes_are_atomic(bug: Option<Bug>) {
         };
         let mut world = World::with(topics(1, &[("t", 1, 6)]), settings);
         world.core.persist_generations(true);
-        world.core.allow_upgrades(true);
         super::classic::pair(&mut world);
         let fixed = |id: &str| {
             let mut join = join("g", id, "t");
@@ -535,7 +531,6 @@ fn check_changes_are_atomic(bug: Option<Bug>) {
             world.input(Input::Join { link, join });
             world.crash(|of| keep.min(of));
             world.core.persist_generations(true);
-            world.core.allow_upgrades(true);
             let GroupResponse::Description(group) = world.call(|call| Input::Describe {
                 call,
                 group: "g".into(),
