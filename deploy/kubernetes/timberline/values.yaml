@@ -143,7 +143,7 @@ podSecurityContext:
 # with a Role for the brokers' pods, and must reach the Kubernetes API. Without it, an upgrade stops a broker even while another one is down.
 rollout:
   enabled: true
-  # Defaults to image.tag. Images before 0.1.3 lack the controller, so with their tags it runs only if this names a newer one.
+  # Defaults to image.tag.
   imageTag: ""
   resources:
     requests: {cpu: 10m, memory: 32Mi}

@@ -4,6 +4,7 @@ import base64
 import json
 import os
 import secrets
+import shutil
 import subprocess
 from contextlib import closing
 from pathlib import Path
@@ -16,6 +17,8 @@ from tests.operations.helm.conftest import TOOLS
 
 CHART_PATH = "deploy/kubernetes/timberline"
 CHART = Path(os.environ.get("CHART", ROOT / CHART_PATH))
+# The commits of chart 0.1.0, which writes an overridden variable twice, and of the last release.
+FIRST, PREVIOUS = "2b2cf35e", os.environ["PREVIOUS_RELEASE"]
 LOG, ENFORCE = {"access.mode": "log"}, {"access.mode": "enforce"}
 
 
@@ -28,12 +31,15 @@ class Release:
         return subprocess.run(command, env=self.variables, input=stdin, stdout=subprocess.PIPE, text=True, check=True, timeout=120).stdout
 
     def apply(self, config, secured=True, commit=None):
-        """Installs or upgrades. An earlier commit's chart needs Helm 3, because Helm 4 rejects its duplicate variables."""
+        """Installs or upgrades. The first chart needs Helm 3, because Helm 4 rejects its duplicate variables."""
         chart, version, flags = CHART, self.version, self.flags
         if commit:
             archive = subprocess.check_output(["git", "archive", commit, CHART_PATH, "deploy/prometheus"], cwd=ROOT)
+            shutil.rmtree(self.directory / CHART_PATH, ignore_errors=True)
             subprocess.run(["tar", "-x", "-C", self.directory], input=archive, check=True)
-            chart, version, flags = self.directory / CHART_PATH, "3", []
+            chart = self.directory / CHART_PATH
+        if commit == FIRST:
+            version, flags = "3", []
         values = {"rack": {"anyVersion": True}, "security": {"enabled": secured}, "config": config}
         self.run(TOOLS / version / "bin/helm", "upgrade", "--install", self.name, chart, "-f", "-", *flags, stdin=json.dumps(values))
 
@@ -43,14 +49,12 @@ class Release:
     def get(self, kind, suffix=""):
         return json.loads(self.run(TOOLS / "kubernetes/bin/kubectl", "get", kind, self.name + suffix, "-o", "json"))
 
-    def container(self):
-        """Returns the variables and the `--set` flags that a new pod gets."""
+    def container_variables(self):
         (container,) = self.get("statefulset")["spec"]["template"]["spec"]["containers"]
-        return {item["name"]: item.get("value", "") for item in container["env"]}, dict(word.split("=", 1) for word in container["args"] if "=" in word)
+        return {item["name"]: item.get("value", "") for item in container["env"]}
 
     def settings(self):
-        variables, flags = self.container()
-        return {name.removeprefix("TIMBERLINE_").replace("__", ".").lower(): value for name, value in variables.items()} | flags
+        return {name.removeprefix("TIMBERLINE_").replace("__", ".").lower(): value for name, value in self.container_variables().items()}
 
     def is_open(self):
         """Whether a broker with the pod's security settings lets a client without credentials create a topic."""
@@ -59,11 +63,9 @@ class Release:
         for name, data in self.get("secret", "-certificates")["data"].items():
             (home / name).touch(0o600)
             (home / name).write_bytes(base64.b64decode(data))
-        prefixes = ("TIMBERLINE_TLS__", "TIMBERLINE_ACCESS__", "tls.", "access.")
-        variables, flags = (
-            {name: value.replace("/certificates", str(home)) for name, value in part.items() if name.startswith(prefixes)} for part in self.container()
-        )
-        flags |= {"storage.journal_bytes": "16MiB", "storage.pool_bytes": "0B"}
+        prefixes = ("TIMBERLINE_TLS__", "TIMBERLINE_ACCESS__")
+        variables = {name: value.replace("/certificates", str(home)) for name, value in self.container_variables().items() if name.startswith(prefixes)}
+        flags = {"storage.journal_bytes": "16MiB", "storage.pool_bytes": "0B"}
         with closing(Cluster(home, 1, Path(os.environ["TIMBERLINE"]), flags, variables)) as cluster:
             cluster.launch(1)
             wait_for("the broker", lambda: cluster.check_running() or http_get(cluster.port(1, HTTP), "/readyz"))
@@ -81,23 +83,33 @@ def release(request, kubernetes, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("commit", "history", "config"),
+    ("history", "config"),
     [
-        ("a030aec7", [LOG], {}),
-        ("2b2cf35e", [LOG], {}),
-        ("2b2cf35e", [LOG], ENFORCE),
-        ("2b2cf35e", [ENFORCE], ENFORCE),
-        ("2b2cf35e", [LOG, {}], {}),
-        ("2b2cf35e", [LOG, ENFORCE], ENFORCE),
-        ("2b2cf35e", [LOG | {"tls.kafka": "optional", "logging.format": "human"}], {"logging.format": "human"}),
+        ([(PREVIOUS, LOG)], {}),
+        ([(PREVIOUS, LOG)], ENFORCE),
+        # The second revision deletes the variable, and sets the mode only by a flag.
+        ([(FIRST, LOG), (PREVIOUS, {})], {}),
+        ([(FIRST, LOG), (PREVIOUS, ENFORCE)], ENFORCE),
+        ([(FIRST, LOG | {"tls.kafka": "optional", "logging.format": "human"}), (PREVIOUS, {"logging.format": "human"})], {"logging.format": "human"}),
     ],
 )
-def test_an_upgrade_from_a_released_chart_enforces_access_control(release, commit, history, config):
-    for earlier in history:
+def test_an_upgrade_from_the_released_chart_enforces_access_control(release, history, config):
+    for commit, earlier in history:
         release.apply(earlier, commit=commit)
     release.apply(config)
     assert not release.is_open()
     assert release.settings().items() >= (config | {"tls.kafka": "required"}).items()
+
+
+def test_the_first_chart_is_upgraded_only_without_its_statefulset(release, capfd):
+    release.apply(LOG, commit=FIRST)
+    with pytest.raises(subprocess.CalledProcessError):
+        release.apply({})
+    assert f"delete statefulset {release.name}" in capfd.readouterr().err
+    # No garbage collector runs, so a deletion in the foreground would not end.
+    release.run(TOOLS / "kubernetes/bin/kubectl", "delete", "statefulset", release.name)
+    release.apply({})
+    assert not release.is_open()
 
 
 def test_the_version_suffix_of_flux_changes_no_pod(release, tmp_path):

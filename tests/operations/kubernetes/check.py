@@ -210,13 +210,13 @@ def platforms():
         value = f'rack={{"enabled": {choice}}}'
         check("a choice needs no cluster access", render(value, cluster=None) == render(value))
     check("the shared rack keeps its pods", pods(render(version="1.34.0", cluster=None)) == pods(render('rack={"enabled": false}', cluster=None)))
-    for value, has_controller in (('rollout={"enabled": false}', False), ('image={"tag": "0.1.2-arm"}', False), ('image={"tag": "0.1.20"}', True)):
+    for value, has_controller in (('rollout={"enabled": false}', False), ('image={"tag": "0.1.5"}', True)):
         objects = render(value)
         check(f"the controller with {value}", (("Deployment", "log-timberline-rollout") in objects) == has_controller)
         strategy = objects["StatefulSet", "log-timberline"]["spec"]["updateStrategy"]["type"]
         check("pods are replaced in any case", strategy == ("OnDelete" if has_controller else "RollingUpdate"))
-    images = {pod["containers"][0]["image"] for pod in pods(render('image={"tag": "0.1.2"}', 'rollout={"imageTag": "0.1.3"}'))}
-    check("a downgrade can keep the controller", images == {"timberline:0.1.2", "timberline:0.1.3"})
+    images = {pod["containers"][0]["image"] for pod in pods(render('image={"tag": "0.1.5"}', 'rollout={"imageTag": "0.1.6"}'))}
+    check("a downgrade can keep the controller", images == {"timberline:0.1.5", "timberline:0.1.6"})
     own = {"topologyKey": "shelf", "labelSelector": {}}
     affinity = {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "podAffinityTerm": own}]}}
     pod = render(f"affinity={json.dumps(affinity)}")["StatefulSet", "log-timberline"]["spec"]["template"]["spec"]

@@ -1,7 +1,7 @@
 """Starts a Kubernetes cluster in a sandbox, runs the command in its network, and stops it. Run this in a private mount namespace.
 
 The nodes node-1 to node-3 have no zones, and node-4 is tainted like a control plane. They share one network namespace and one kube-proxy.
-Volumes are directories that every node can mount. The images are timberline:test, and timberline:0.1.0 with an earlier release.
+Volumes are directories that every node can mount. The images are timberline:test, and timberline:previous with the last release.
 """
 
 import hashlib
@@ -99,7 +99,7 @@ def write_files(home):
     write_image(home, "pause:test", shutil.which("busybox"), {"User": "65535:65535", "Entrypoint": ["/busybox", "sleep", "2147483647"]})
     # As in deploy/docker/Dockerfile.binary.
     variables = ["TIMBERLINE_STORAGE__DATA_DIR=/data", "TIMBERLINE_KAFKA_ENVIRONMENT=true", "TMPDIR=/data"]
-    for tag, binary in {"test": os.environ["TIMBERLINE"], "0.1.0": os.environ["RELEASE"]}.items():
+    for tag, binary in {"test": os.environ["TIMBERLINE"], "previous": os.environ["RELEASE"]}.items():
         write_image(home, f"timberline:{tag}", binary, {"User": "65532:65532", "Entrypoint": ["/timberline"], "Env": variables})
 
     token = secrets.token_hex()

@@ -57,21 +57,17 @@ def upgrade_with_load_balancers(release, values):
 def test_a_released_chart_is_upgraded_and_rolled_back_with_its_data(release, tmp_path):
     archive = subprocess.check_output(["git", "archive", os.environ["PREVIOUS_RELEASE"], "deploy/kubernetes", "deploy/prometheus"], cwd=ROOT)
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
-    # That chart demands a newer Kubernetes than it needs.
-    subprocess.run(["sed", "-i", "/^kubeVersion/d", tmp_path / "deploy/kubernetes/timberline/Chart.yaml"], check=True)
     values = SECURED | {"rack": {"label": "apps.kubernetes.io/pod-index", "topologyKey": "shelf"}}
     for number in (1, 2, 3):
         release.kubectl("label", "--overwrite", "node", f"node-{number}", f"shelf={number}")
-    release.upgrade(values | {"image": {"tag": "0.1.0"}}, chart=tmp_path / "deploy/kubernetes/timberline")
+    release.upgrade(values | {"image": {"tag": "previous"}}, chart=tmp_path / "deploy/kubernetes/timberline")
     with Load(release, tls_settings(fetch_secret(release, f"{NAME}-certificates", tmp_path))):
-        release.upgrade(values | {"image": {"tag": "0.1.0"}})
+        release.upgrade(values | {"image": {"tag": "previous"}})
         release.run("helm", "upgrade", "log", CHART, "--reuse-values", "--set", "image.tag=test", "--wait")
         assert release.is_updated()
         release.run("helm", "rollback", "log", "1")
         release.wait()
     records = fill(release)
-    # That chart has not kept the key of its CA.
-    release.follow_refusal(values | BALANCERS)
     upgrade_with_load_balancers(release, values)
     assert exchange_records(ADDRESSES[0], tls_settings(fetch_secret(release, f"{NAME}-certificates", tmp_path))) == ADDRESSES
     assert read(release) == records

@@ -10,6 +10,11 @@
 {{- $kubectl := printf "\n  kubectl -n %s" .Release.Namespace -}}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
 
+{{/* That chart writes an overridden variable twice, and a patch that removes one of the two removes both. */}}
+{{- if eq (dig "metadata" "labels" "helm.sh/chart" "" .) "timberline-0.1.0" -}}
+{{- fail (printf "an upgrade from chart 0.1.0 could turn access control off. Upgrade to chart 0.3.2 (Timberline 0.1.5) first. Or stop all brokers by deleting the StatefulSet, which keeps the volumes, and repeat this upgrade:%s delete statefulset %s --cascade=foreground" $kubectl $name) -}}
+{{- end -}}
+
 {{- $size := (first .spec.volumeClaimTemplates).spec.resources.requests.storage -}}
 {{- $growth := sub (include "timberline.bytes" $.Values.storage.size) (include "timberline.bytes" $size) -}}
 {{- if lt $growth 0 -}}

@@ -1,12 +1,9 @@
 {{- define "timberline.image" -}}{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{- end -}}
 
-{{/*
-The rollout controller's image. Empty if there is no controller, because it is disabled or the image is from before 0.1.3. With
---reuse-values, `rollout` can be absent.
-*/}}
+{{/* The rollout controller's image. Empty if the controller is disabled. With --reuse-values, `rollout` can be absent. */}}
 {{- define "timberline.rolloutImage" -}}
 {{- $tag := (.Values.rollout).imageTag | default .Values.image.tag | default .Chart.AppVersion -}}
-{{- if not (or (eq (toString (.Values.rollout).enabled) "false") (regexMatch "^v?0\\.1\\.[0-2]($|[^0-9])" $tag)) -}}
+{{- if ne (toString (.Values.rollout).enabled) "false" -}}
 {{ .Values.image.repository }}:{{ $tag }}
 {{- end -}}
 {{- end -}}
@@ -83,7 +80,6 @@ spec:
         - --config
         - /etc/timberline/external/$(POD_NAME).toml
         {{- end }}
-        {{- with include "timberline.settingFlags" . }}{{ trim . | nindent 8 }}{{ end }}
       env:
         {{- range $variables }}
         - {{ toJson . }}

@@ -84,19 +84,3 @@
 - {{ dict "name" $name "value" $value | toJson }}
 {{- end }}
 {{- end -}}
-
-{{/*
-Repeats the chart's security settings, and those that `config` overrides, as flags. Chart 0.1.0 wrote an overridden variable twice, so an upgrade
-from it can delete the variable. A patch always replaces the arguments as a whole, and flags take precedence over variables.
-*/}}
-{{- define "timberline.settingFlags" -}}
-{{- $overrides := include "timberline.overrides" . | fromJson -}}
-{{- range include "timberline.defaultEnv" . | fromYamlArray }}
-{{- $isOverridden := hasKey $overrides .name }}
-{{- $value := ternary (get $overrides .name) (get . "value") $isOverridden }}
-{{- if and $value (or $isOverridden (regexMatch "^TIMBERLINE_(TLS|ACCESS)__" .name)) }}
-- --set
-- {{ printf "%s=%s" (trimPrefix "TIMBERLINE_" .name | replace "__" "." | lower) $value | toJson }}
-{{- end }}
-{{- end }}
-{{- end -}}
