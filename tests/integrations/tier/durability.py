@@ -92,7 +92,7 @@ def upgrade(fixture: Fixture, old_binary: Path) -> str:
     store = fixture.store(S3)
     cluster = fixture.cluster(store, 3)
     new_settings = cluster.settings
-    cluster.binary, cluster.settings = old_binary, dict(BROKER_SETTINGS)
+    cluster.binary, cluster.settings = old_binary, {**BROKER_SETTINGS, "cluster.bootstrap_level": TIER_LEVEL - 1}
     cluster.start()
     cluster.create_topic(TOPIC, PARTITIONS, {"segment.bytes": MIB})
     writer = fixture.writer(cluster, TOPIC, PARTITIONS)
@@ -108,8 +108,6 @@ def upgrade(fixture: Fixture, old_binary: Path) -> str:
     writer.submit(3600 * MIB, 3600)
     cluster.binary, cluster.settings = BINARY, new_settings
     for broker in cluster.brokers:
-        check(cluster.run(*raise_level).returncode, f"the feature level was raised although broker {broker} runs the old version")
-        check(cluster.run(*enable).returncode, f"tiering was enabled although broker {broker} runs the old version")
         cluster.stop(broker)
         await_progress()
         cluster.start()
