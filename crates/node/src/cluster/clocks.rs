@@ -1,4 +1,4 @@
-//! Polls other brokers' clocks, using a request that every version supports.
+//! Polls other brokers' clocks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::base::clock::{Clock, ClusterSize};
 use crate::base::config::BrokerConfig;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::tasks::Task;
-use crate::peer::Peers;
+use crate::peer::{Peers, check_release};
 use crate::replication::leadership::Topology;
 use crate::replication::replicas::LocalReplicas;
 
@@ -118,7 +118,8 @@ async fn poll_peer(
     let Ok(Ok(response)) = tokio::time::timeout(TIMEOUT, status).await else {
         return false;
     };
-    if let Some(other) = response.answerer.filter(|other| other.broker_id != me) {
+    let is_peer = |other: &pb::PeerIdentity| other.broker_id != me && check_release(other).is_ok();
+    if let Some(other) = response.answerer.filter(is_peer) {
         clock.record_peer_time(
             other.broker_id,
             response.wall_ms,

@@ -41,9 +41,8 @@ pub fn ages_before(store: &Store, logs: &[Arc<RaftLog>]) -> Option<Ages> {
 #[derive(Clone, Copy, Debug)]
 struct PeerReading {
     at_ms: i64,
-    /// The peer's wall clock minus the local monotonic clock. `None` if the peer is too old to
-    /// report its time.
-    offset_ms: Option<i64>,
+    /// The peer's wall clock minus the local monotonic clock.
+    offset_ms: i64,
 }
 
 /// One broker's view of all brokers' clocks.
@@ -125,15 +124,14 @@ impl Comparison {
     /// Brokers whose clock differs from the agreed time by seconds, possibly including `me`.
     pub(super) fn skewed_brokers(&self, me: i32) -> Vec<i32> {
         let agreed_ms = self.agreed.offset_ms();
-        let others = self.peer_clocks.iter().filter(|(_, reading)| {
-            let off_ms = reading.offset_ms.map_or(0, |offset| offset - agreed_ms);
-            off_ms.abs() > SKEW_WARNING_MS
-        });
+        let others = self.peer_clocks.iter();
+        let others =
+            others.filter(|(_, peer)| (peer.offset_ms - agreed_ms).abs() > SKEW_WARNING_MS);
         let local = (self.agreed.skew_ms().abs() > SKEW_WARNING_MS).then_some(me);
         others.map(|(id, _)| *id).chain(local).collect()
     }
 
-    /// Records a peer's wall clock, read between the two monotonic times. 0 means not reported.
+    /// Records a peer's wall clock, read between the two monotonic times.
     pub fn record_peer_time(
         &mut self,
         broker: i32,
@@ -144,7 +142,7 @@ impl Comparison {
         let middle_ms = requested_ms + (responded_ms - requested_ms) / 2;
         let reading = PeerReading {
             at_ms: responded_ms,
-            offset_ms: (wall_ms != 0).then_some(wall_ms - middle_ms),
+            offset_ms: wall_ms - middle_ms,
         };
         self.peer_clocks.insert(broker, reading);
     }
@@ -153,14 +151,13 @@ impl Comparison {
     pub fn update(&mut self, steady_ms: i64, own_ms: i64, brokers: usize) -> Change {
         self.peer_clocks
             .retain(|_, reading| steady_ms - reading.at_ms <= READING_VALID_MS);
-        let reported = self.peer_clocks.values().filter_map(|peer| peer.offset_ms);
+        let reported = self.peer_clocks.values().map(|peer| peer.offset_ms);
         let others_ms: Vec<i64> = reported.collect();
-        let mute = self.peer_clocks.len() - others_ms.len();
         self.agreed.update(&ClockReadings {
             steady_ms,
             own_ms,
             others_ms: &others_ms,
-            brokers: brokers.saturating_sub(mute).max(1),
+            brokers: brokers.max(1),
         })
     }
 }

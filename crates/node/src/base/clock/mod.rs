@@ -166,7 +166,7 @@ impl Clock {
         self.state.lock().comparison.skewed_brokers(me)
     }
 
-    /// Records another broker's wall clock, read between the two given times. 0 means not reported.
+    /// Records another broker's wall clock, read between the two given times.
     pub(crate) fn record_peer_time(
         &self,
         broker: i32,
