@@ -6,7 +6,7 @@ mod state;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 
 use self::state::{Action, Event, Observation, REMOVED, REPLACED, RegistrationStatus, State};

@@ -11,7 +11,6 @@ use timberline_proto::v1::{
 };
 use timberline_record::BatchHeader;
 use timberline_state::groups::topic::TOPIC as GROUPS;
-use timberline_state::metadata::plan::{TIER_LEVEL, TRANSACTIONS_LEVEL};
 use timberline_state::transactions::api::{
     Identity, Input, ListFilter, Participant, State, TransactionResponse, View,
 };

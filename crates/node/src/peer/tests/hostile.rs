@@ -31,7 +31,7 @@ fn hello(broker_id: i32, receiver: i32) -> pb::PeerHello {
 fn greeting(hello: pb::PeerHello) -> pb::PeerMessage {
     let bytes = prost::Message::encode_to_vec(&hello);
     pb::PeerMessage {
-        checksum: Some(crc32c::crc32c(&bytes)),
+        checksum: Some(timberline_record::crc32c(&bytes)),
         message: Some(pb::peer_message::Message::Hello(bytes.into())),
     }
 }
@@ -40,7 +40,7 @@ fn greeting(hello: pb::PeerHello) -> pb::PeerMessage {
 fn batch(bytes: impl Into<bytes::Bytes>) -> pb::PeerMessage {
     let bytes = bytes.into();
     pb::PeerMessage {
-        checksum: Some(crc32c::crc32c(&bytes)),
+        checksum: Some(timberline_record::crc32c(&bytes)),
         message: Some(pb::peer_message::Message::Batch(bytes)),
     }
 }
