@@ -447,7 +447,7 @@ pub struct ConsoleStatusResponse {
     pub kafka_clients: ::prost::alloc::vec::Vec<ConsoleKafkaClient>,
     #[prost(int32, tag = "14")]
     pub kafka_clients_count: i32,
-    /// The broker's health report. Older brokers omit it.
+    /// The broker's health report.
     #[prost(message, optional, tag = "15")]
     pub health: ::core::option::Option<super::super::v1::BrokerStatus>,
 }
@@ -605,11 +605,10 @@ pub struct ConsoleBrowseResponse {
     pub high_watermark: i64,
     #[prost(int64, tag = "4")]
     pub log_start_offset: i64,
-    /// The number of records examined. Absent from older brokers, which do not filter.
+    /// The number of records examined.
     #[prost(int64, optional, tag = "5")]
     pub scanned: ::core::option::Option<i64>,
-    /// The `before_offset` of the preceding page. Absent from older brokers, which ignore the
-    /// request's fields 11 to 13.
+    /// The `before_offset` of the preceding page.
     #[prost(int64, optional, tag = "6")]
     pub first_offset: ::core::option::Option<i64>,
     /// Why a record that the search has passed over could not be decoded.
@@ -731,7 +730,7 @@ pub struct PositionsResult {
     #[prost(message, optional, tag = "5")]
     pub error: ::core::option::Option<super::super::v1::ItemError>,
     /// The first record at or after `age_of`, and an upper bound on the number of records from there.
-    /// Markers and aborted records are not records. Older brokers send none of the following fields.
+    /// Markers and aborted records are not records.
     #[prost(int64, optional, tag = "6")]
     pub next_record: ::core::option::Option<i64>,
     #[prost(int64, optional, tag = "7")]
@@ -815,7 +814,7 @@ pub struct FetchActivity {
     pub resumed_offset: ::core::option::Option<i64>,
     #[prost(int64, tag = "12")]
     pub resumed_ms: i64,
-    /// Whether a quota delays the client. Older brokers omit it.
+    /// Whether a quota delays the client.
     #[prost(bool, optional, tag = "13")]
     pub is_throttled: ::core::option::Option<bool>,
 }
@@ -1733,8 +1732,7 @@ impl OperationResult {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerMessage {
     /// CRC-32C of the encoded message, because TCP's checksum misses some corruption. Excludes
-    /// `Frame.payload`, which the frame header covers. Older brokers omit it. Required on every
-    /// message if the hello has one.
+    /// `Frame.payload`, which the frame header covers. Required on every message.
     #[prost(fixed32, optional, tag = "3")]
     pub checksum: ::core::option::Option<u32>,
     #[prost(oneof = "peer_message::Message", tags = "1, 2")]
@@ -1798,18 +1796,17 @@ pub struct PeerHello {
     /// The intended receiver.
     #[prost(int32, tag = "10")]
     pub receiver_broker_id: i32,
-    /// HOST:PORT where the sender listens to other brokers: it may have moved. Older brokers leave it
-    /// out.
+    /// HOST:PORT where the sender listens to other brokers: it may have moved.
     #[prost(string, tag = "11")]
     pub peer_address: ::prost::alloc::string::String,
-    /// Distinguishes this start from that of a copy of the directory. 0 if not reported.
+    /// Distinguishes this start from that of a copy of the directory.
     #[prost(fixed64, tag = "12")]
     pub boot_id: u64,
     /// The sender's directory was restored from an older copy. Its replicas do not vote until
     /// repaired.
     #[prost(bool, tag = "13")]
     pub is_older: bool,
-    /// The last group commit recovered from the journal at startup. 0 if not reported.
+    /// The last group commit recovered from the journal at startup.
     #[prost(uint64, tag = "14")]
     pub recovered_cycle: u64,
 }
@@ -1870,7 +1867,7 @@ pub struct PeerBatch {
     /// Brokers connected to the sender, including itself. Empty if not reported in this batch.
     #[prost(int32, repeated, tag = "6")]
     pub connected: ::prost::alloc::vec::Vec<i32>,
-    /// With `shard_beats`: the sender's last synced group commit. 0 if not reported.
+    /// With `shard_beats`: the sender's last synced group commit.
     #[prost(uint64, tag = "7")]
     pub synced_cycle: u64,
     /// With `connected`: the sender's disk hangs or accepts no writes.
@@ -1899,8 +1896,7 @@ pub struct Leadership {
     /// earlier.
     #[prost(int32, repeated, tag = "5")]
     pub in_sync: ::prost::alloc::vec::Vec<i32>,
-    /// The broker has stepped down in this term. Older brokers treat the report as a repeat until a
-    /// successor reports a higher term.
+    /// The broker has stepped down in this term.
     #[prost(bool, tag = "6")]
     pub stepped_down: bool,
 }
@@ -2074,12 +2070,12 @@ pub struct PeerIdentity {
     pub boot_id: u64,
     #[prost(message, optional, tag = "11")]
     pub kafka: ::core::option::Option<KafkaAddresses>,
-    /// As in RegisterBroker. Older brokers send 0.
+    /// As in RegisterBroker.
     #[prost(uint32, tag = "12")]
     pub feature_level_min: u32,
     #[prost(uint32, tag = "13")]
     pub feature_level_max: u32,
-    /// As in RegisterBroker. Brokers of version 0.1.0 send none.
+    /// As in RegisterBroker. A broker that sends none, or one before 0.1.5, is refused.
     #[prost(string, tag = "14")]
     pub version: ::prost::alloc::string::String,
 }
@@ -2120,7 +2116,7 @@ pub struct StatusResponse {
     /// The requester's data directory was abandoned in an unclean recovery and cannot rejoin.
     #[prost(bool, tag = "5")]
     pub given_up: bool,
-    /// The responder's wall clock in milliseconds since the Unix epoch. 0 if not reported.
+    /// The responder's wall clock in milliseconds since the Unix epoch.
     #[prost(int64, tag = "6")]
     pub wall_ms: i64,
     /// The responder's directory is not new, but its cluster ID is unreadable. Such brokers may only
@@ -3936,9 +3932,6 @@ pub struct ObsoleteResponse {
 pub struct ObsoleteRecords {
     #[prost(int64, tag = "1")]
     pub log_start: i64,
-    /// Always true. Brokers before 0.1.3 then commit a repeated trim instead of acknowledging it at once.
-    #[prost(bool, tag = "2")]
-    pub is_uncommitted: bool,
     #[prost(uint64, tag = "3")]
     pub commit_index: u64,
     #[prost(uint64, tag = "4")]

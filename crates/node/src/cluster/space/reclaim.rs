@@ -99,7 +99,6 @@ pub(crate) fn respond(topology: &Topology, request: &pb::ObsoleteRequest) -> pb:
             at,
             pb::ObsoleteRecords {
                 log_start: obsolete.log_start,
-                is_uncommitted: true,
                 commit_index: log.commit_index(),
                 last_index: log.last_index(),
                 tier: obsolete.tier.encode(),
