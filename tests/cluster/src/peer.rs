@@ -28,8 +28,8 @@ pub async fn hello(
         boot: 1,
         boot_id: 1,
         lane: pb::PeerLane::Prompt.into(),
-        version_min: 3,
-        version_max: 3,
+        version_min: 9,
+        version_max: 9,
         receiver_broker_id: 1,
         ..Default::default()
     };
