@@ -285,10 +285,7 @@ fn checkpoint_on_a_full_disk_is_deferred_without_poisoning() {
     let free = bench.disk.free_bytes(dir).expect("the directory is there");
     bench.disk.set_capacity(Some(total - free));
     let outcome = bench.store().checkpoint_now(false);
-    assert!(
-        matches!(outcome, Err(Error::StorageFull { .. })),
-        "{outcome:?}"
-    );
+    std::assert_matches!(outcome, Err(Error::StorageFull { .. }));
     assert_eq!(bench.store().poisoned(), None);
     bench.disk.set_capacity(None);
     bench.checkpoint();

@@ -264,15 +264,14 @@ async fn explain(args: &ExplainArgs) -> Result<(), Failure> {
     print(args.common.output, &output, || {
         format!("{word}: {}\n", printable(&decision.why))
     })?;
-    match decision.allowed {
-        true => Ok(()),
-        false => Err(Failure::unhealthy(printable(&format!(
+    decision.allowed.ok_or_else(|| {
+        Failure::unhealthy(printable(&format!(
             "{} may not {} {}",
             args.name,
             args.operation.as_str(),
             args.resource
-        )))),
-    }
+        )))
+    })
 }
 
 #[cfg(test)]

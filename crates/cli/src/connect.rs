@@ -164,12 +164,8 @@ pub(crate) struct TlsArgs {
 
 impl TlsArgs {
     fn check_pair(&self) -> Result<(), Failure> {
-        match self.tls_certificate.is_some() == self.tls_key.is_some() {
-            true => Ok(()),
-            false => Err(Failure::usage(
-                "--tls-certificate and --tls-key must be given together",
-            )),
-        }
+        (self.tls_certificate.is_some() == self.tls_key.is_some())
+            .ok_or_else(|| Failure::usage("--tls-certificate and --tls-key must be given together"))
     }
 
     /// Returns the TLS configuration, or `None` for plaintext connections.

@@ -237,7 +237,7 @@ impl Default for ProducerOptions {
             buffer_bytes: 64 << 20,
             codec: Codec::None,
             idempotent: true,
-            delivery_timeout: Duration::from_secs(120),
+            delivery_timeout: Duration::from_mins(2),
             partitioner: Partitioning::default(),
             observer: Observer::default(),
             trace: TraceSource::default(),

@@ -26,7 +26,7 @@ const METADATA_BYTES_MAX: usize = 4096;
 const REPORTED_MAX: usize = 1000;
 /// How long the copied offsets of a group that is no longer listed are remembered. Without them, a
 /// rewind cannot be told from a commit in the target.
-const UNLISTED_RETENTION: Duration = Duration::from_secs(600);
+const UNLISTED_RETENTION: Duration = Duration::from_mins(10);
 /// Interval between checks for groups that were deleted in the target, or have lost their members.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -74,7 +74,7 @@ const TRANSACTION_WAIT: Duration = Duration::from_secs(5);
 /// Maximum number of partitions per pass whose open transaction is looked up by name.
 const NAMED_TRANSACTIONS_MAX: usize = 3;
 /// The producer's delivery timeout.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(3600);
+const DELIVERY_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// The mirror's progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -41,7 +41,7 @@ const BUFFERED_BYTES_MAX: usize = BUFFER_BYTES / 2;
 pub(crate) const BUFFER_BYTES: usize = 128 << 20;
 /// Interval for recommitting unchanged offsets, because an empty group's offsets expire after a
 /// week.
-pub(crate) const RECOMMIT_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const RECOMMIT_INTERVAL: Duration = Duration::from_hours(24);
 /// Upper bounds on the encoding overhead of a single-record batch and of a header.
 const BATCH_OVERHEAD: usize = 61 + 32;
 const HEADER_OVERHEAD: usize = 10;

@@ -38,7 +38,7 @@ const STABLE_PERIOD: Duration = Duration::from_millis(500);
 const STABLE_CHECKS_MAX: u32 = 60;
 const CONCURRENT_CHECKS: usize = 16;
 /// A topic whose checkpoint is older than this is assumed to have no writes in flight.
-const RECENT_CHECKPOINT_AGE: Duration = Duration::from_secs(600);
+const RECENT_CHECKPOINT_AGE: Duration = Duration::from_mins(10);
 
 impl Mirror {
     /// Creates topics that are new in the source and resumes existing copies.

@@ -201,10 +201,7 @@ fn snappy_bomb_in_framing() {
     };
     let batch = with_body(&sample(Codec::Snappy), &body);
     let rejected = read_all(&batch, &limits);
-    assert!(
-        matches!(rejected, Err(Error::DecompressedTooLarge { .. })),
-        "{rejected:?}"
-    );
+    std::assert_matches!(rejected, Err(Error::DecompressedTooLarge { .. }));
 }
 
 #[test]
@@ -267,10 +264,7 @@ fn counts_larger_than_the_bytes_left() {
         bytes[57..61].copy_from_slice(&2i32.to_be_bytes());
         let batch = Batch::parse(with_crc(bytes.clone()).into()).unwrap();
         let left_over = batch.records(&limits).unwrap().last();
-        assert!(
-            matches!(left_over, Some(Err(Error::TrailingBytes { .. }))),
-            "{left_over:?}"
-        );
+        std::assert_matches!(left_over, Some(Err(Error::TrailingBytes { .. })));
         assert!(batch.validate(&limits).is_err());
         bytes[23..27].copy_from_slice(&0i32.to_be_bytes());
         assert!(matches!(

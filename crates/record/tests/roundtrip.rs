@@ -262,10 +262,7 @@ fn rejected_appends_leave_the_batch_unchanged() {
     let len = builder.encoded_len();
 
     let too_large = builder.append(-1, None, Some(&[0; 150]), &[]);
-    assert!(
-        matches!(too_large, Err(Error::BatchTooLarge { limit: 200, .. })),
-        "{too_large:?}"
-    );
+    std::assert_matches!(too_large, Err(Error::BatchTooLarge { limit: 200, .. }));
     let headers = builder.append(-1, None, None, &headers);
     assert_eq!(
         headers,

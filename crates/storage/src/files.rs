@@ -287,10 +287,9 @@ impl Shared {
 
     /// Fails unless recovery may continue without `what`, which the disk cannot read.
     pub(crate) fn give_up(&self, what: impl Into<String>) -> Result<()> {
-        match self.options.accept_read_errors {
-            true => Ok(()),
-            false => Err(self.unreadable(what)),
-        }
+        self.options
+            .accept_read_errors
+            .ok_or_else(|| self.unreadable(what))
     }
 
     /// Like [`Shared::give_up`], for data that no peer can supply. That needs an operator.

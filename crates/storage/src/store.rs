@@ -42,7 +42,7 @@ use crate::store::recovery::RecoveryReport;
 use crate::store::recovery::format::{IDENTITY, JOURNAL, TABLES};
 
 /// How long an operator's consent lasts. Coordinators read their logs only after the start.
-const CONSENT_PERIOD: std::time::Duration = std::time::Duration::from_secs(900);
+const CONSENT_PERIOD: std::time::Duration = std::time::Duration::from_mins(15);
 /// Bytes of reserved space to release for each recovery attempt.
 const RECOVERY_SPARE_STEP: u64 = 1 << 20;
 /// A disk with fewer free bytes than this is considered full.

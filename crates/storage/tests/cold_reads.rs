@@ -105,7 +105,7 @@ fn pages_that_the_kernel_reads_ahead_are_verified_again() {
 
         let _running = store.start(Arc::new(NoopListener)).unwrap();
         let (offset, error) = read_to(log, BATCHES);
-        assert!(matches!(error, Some(Error::Damaged { .. })), "{error:?}");
+        std::assert_matches!(error, Some(Error::Damaged { .. }));
         assert_eq!(offset, 9 * BATCHES_PER_MIB);
     });
 }
@@ -210,7 +210,7 @@ fn an_intact_frame_in_the_wrong_place_is_not_served() {
         misplace_frame(&first_segment(dir.path()), offset);
         let store = open(dir.path());
         let (end, error) = read_to(&store.log(ReplicaId(1)).unwrap(), BATCHES);
-        assert!(matches!(error, Some(Error::Damaged { .. })), "{error:?}");
+        std::assert_matches!(error, Some(Error::Damaged { .. }));
         assert_eq!(end, offset);
     }
 }

@@ -490,13 +490,7 @@ fn newer_versions_are_rejected_and_left_unchanged() {
         }
         let before = Tree::take(&disk, Path::new(DIR));
         let rejected = open(&disk);
-        assert!(
-            matches!(
-                rejected,
-                Err(Error::NewerFormat { found: 99, known, .. }) if known == supported_version
-            ),
-            "{rejected:?}"
-        );
+        std::assert_matches!(rejected, Err(Error::NewerFormat { found: 99, known, .. }) if known == supported_version);
         assert!(before == Tree::take(&disk, Path::new(DIR)));
     }
 }

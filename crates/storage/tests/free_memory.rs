@@ -12,7 +12,7 @@ use timberline_storage::{
 
 /// Time after which the test is considered stalled. It is far longer than a normal run on any
 /// machine.
-const STALLED_AFTER: Duration = Duration::from_secs(120);
+const STALLED_AFTER: Duration = Duration::from_mins(2);
 
 /// The name of the calling thread for each call of the hook.
 static CALLS: Mutex<Vec<String>> = Mutex::new(Vec::new());

@@ -22,7 +22,7 @@ const LOGS_EACH: u64 = 30;
 const ROUNDS: u64 = 120;
 /// Time after which the test is considered stalled. It is far longer than a normal run on any
 /// machine.
-const STALLED_AFTER: Duration = Duration::from_secs(120);
+const STALLED_AFTER: Duration = Duration::from_mins(2);
 
 struct NoopListener;
 

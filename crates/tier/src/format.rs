@@ -399,7 +399,7 @@ mod tests {
         tail[4] = 2;
         tail.put_u32_le(crc32c(&tail));
         let error = decode_tail::<Rows>("x", &tail, tail_crc(&tail)).unwrap_err();
-        assert!(matches!(&error, Error::Unavailable(text) if text.contains("version 2")));
+        std::assert_matches!(&error, Error::Unavailable(text) if text.contains("version 2"));
     }
 
     #[test]

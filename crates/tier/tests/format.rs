@@ -215,10 +215,7 @@ async fn the_fixture_with_gaps_is_read() {
     let remote = evict_all(&store, &log, &bucket, state).await;
     assert_eq!(remote.read(0, false).await.unwrap().take(1).0.len(), 1);
     let lost = remote.read(3, false).await.unwrap_err();
-    assert!(
-        matches!(lost, Error::Damaged { from: 3, to: 6, .. }),
-        "{lost}"
-    );
+    std::assert_matches!(lost, Error::Damaged { from: 3, to: 6, .. });
     let mut skipped = remote.read(6, false).await.unwrap();
     assert_eq!((skipped.take(1).0.len(), skipped.offset()), (1, RECORDS));
 }

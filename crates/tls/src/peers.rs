@@ -65,7 +65,7 @@ mod tests {
 
     fn server(name: &str, dns_names: &[&str]) -> CertificateIdentity {
         CertificateIdentity {
-            name: Some(name.into()).filter(|_| !name.is_empty()),
+            name: (!name.is_empty()).then(|| name.into()),
             dns_names: dns_names.iter().map(ToString::to_string).collect(),
             is_server: true,
         }

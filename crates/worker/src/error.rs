@@ -148,11 +148,8 @@ impl Error {
 
 /// Rejects an option unless the condition holds.
 pub(crate) fn ensure(holds: bool, option: &'static str, message: &str) -> Result<()> {
-    match holds {
-        true => Ok(()),
-        false => Err(Error::InvalidOption {
-            option,
-            message: message.to_owned(),
-        }),
-    }
+    holds.ok_or_else(|| Error::InvalidOption {
+        option,
+        message: message.to_owned(),
+    })
 }

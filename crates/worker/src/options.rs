@@ -76,7 +76,7 @@ impl Options {
             cache_bytes: 256 << 20,
             output_bytes: 16 << 20,
             store_timeout: Duration::from_secs(60),
-            retry_timeout: Duration::from_secs(300),
+            retry_timeout: Duration::from_mins(5),
             start: Position::Earliest,
             adopt_snapshots: false,
             accept_added_partitions: false,
@@ -96,7 +96,7 @@ impl Options {
     }
 
     pub(crate) fn check(&self) -> Result<()> {
-        let span = Duration::from_millis(10)..=Duration::from_secs(86_400);
+        let span = Duration::from_millis(10)..=Duration::from_hours(24);
         let within = "must be 10 ms to 24 h";
         ensure(
             span.contains(&self.checkpoint_interval),

@@ -86,7 +86,7 @@ mod tests {
         for ms in 1..=1000 {
             latencies.add(Duration::from_millis(ms));
         }
-        latencies.add(Duration::from_secs(7200));
+        latencies.add(Duration::from_hours(2));
         let mut all = Latencies::default();
         all.merge(&latencies);
         let summary = all.summary();

@@ -82,7 +82,7 @@ impl BrokerAddresses {
             http: ports[2].1,
             kafka: Some(ports[3].1),
         };
-        Ok(held.chunks_exact(PORTS_PER_BROKER).map(of).collect())
+        Ok(held.chunks(PORTS_PER_BROKER).map(of).collect())
     }
 
     /// Returns the addresses of the broker with 0-based index `at`. The gRPC, peer, HTTP and Kafka

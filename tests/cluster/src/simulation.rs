@@ -23,7 +23,7 @@ pub const CLIENTS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 254));
 /// The true time at which every run begins: 2027-01-01.
 const START_MS: u64 = 1_798_761_600_000;
 /// A run that takes longer than this has hung.
-const DURATION_MAX: Duration = Duration::from_secs(3600);
+const DURATION_MAX: Duration = Duration::from_hours(1);
 /// The writes that a socket accepts before its peer reads.
 const SOCKET_WRITES_MAX: usize = 1024;
 

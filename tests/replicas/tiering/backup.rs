@@ -196,7 +196,7 @@ impl World {
                 outcome.is_none_or(|outcome| outcome.is_ok_and(|at| self.save(&mut attempt, &at)))
             }
         };
-        self.tiering.backup.attempt = Some(attempt).filter(|_| goes_on);
+        self.tiering.backup.attempt = goes_on.then_some(attempt);
     }
 
     fn pause_and_cut(&mut self, broker: usize, attempt: &mut Attempt) -> bool {

@@ -30,7 +30,7 @@ const PARTITIONS_PER_MEMBER_MAX: usize = 2;
 /// Members per connection. A connection supports at most 1,024 streams.
 const MEMBERS_PER_CONNECTION: usize = 800;
 /// Timeout for all groups to converge.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 const SESSION_MS: i64 = 30_000;
 
 /// Starts `groups` groups of `members` members each, all joining at once.

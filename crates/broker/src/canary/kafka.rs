@@ -141,12 +141,11 @@ impl Connection {
                     records.map(|batch| batch.windows(value.len()).any(|at| at == value));
                 batches.any(|found| found)
             });
-        match found {
-            true => Ok(()),
-            false => Err(ApiError::new(
+        found.ok_or_else(|| {
+            ApiError::new(
                 Reason::Internal,
                 "the fetched record differs from the acknowledged record",
-            )),
-        }
+            )
+        })
     }
 }

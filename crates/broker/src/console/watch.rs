@@ -23,7 +23,7 @@ const POLL_PAUSE: Duration = Duration::from_millis(50);
 /// How long a page waits for the first sample.
 const FIRST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long sampling continues after the last viewer leaves.
-const SAMPLING_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+const SAMPLING_IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 /// How long a single request counts as an active viewer.
 const ACTIVITY_WINDOW: Duration = Duration::from_secs(10);
 /// A stream is closed if its client reads nothing for this long.

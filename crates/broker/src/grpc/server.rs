@@ -35,7 +35,7 @@ const HEADER_BYTES_MAX: u32 = 16 << 10;
 const KEEPALIVE: Duration = Duration::from_secs(30);
 /// Timeout for a ping response. It is long because the response may be queued after megabytes of
 /// data on a slow link.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Serves until the broker drains and the last stream has ended.
 ///

@@ -35,7 +35,7 @@ const REJECTION_DELAY_MAX: Duration = Duration::from_millis(100);
 /// The first version whose clients know `KAFKA_STORAGE_ERROR`.
 const STORAGE_ERROR_VERSION: i16 = 4;
 /// Upper bound on a request's timeout.
-const TIMEOUT_MAX: Duration = Duration::from_secs(600);
+const TIMEOUT_MAX: Duration = Duration::from_mins(10);
 
 /// A partition's pending write or error.
 type PartitionWrite = Result<oneshot::Receiver<Written>, Code>;

@@ -47,7 +47,7 @@ use crate::console::{self, Query};
 use crate::login;
 
 /// How long a connection may wait for a request's head. It exceeds the idle time of most proxies.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(2);
 
 struct Server {
     node: Arc<Node>,

@@ -7,7 +7,6 @@ use std::fs::{self, File, OpenOptions};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use timberline_workload::{BrokerAddresses, BrokerSpec, ProcessIdentity, ProcessState};
 
@@ -270,7 +269,7 @@ impl Locked {
             .write(true)
             .open(&path)
             .map_err(failed)?;
-        flock(&lock, FlockOperation::LockExclusive).map_err(|error| failed(error.into()))?;
+        lock.lock().map_err(failed)?;
         Ok(Locked {
             dir: dir.to_owned(),
             _lock: lock,

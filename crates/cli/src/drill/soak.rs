@@ -24,7 +24,7 @@ const SERVICE: &str = "service";
 const ISSUER: &str = "timberline-drill";
 const AUDIENCE: &str = "timberline";
 /// Token lifetime, which exceeds the duration of any drill.
-const TOKEN_LIFETIME: Duration = Duration::from_secs(7 * 86_400);
+const TOKEN_LIFETIME: Duration = Duration::from_hours(7 * 24);
 /// Size in bytes of each integer in a P-256 signature.
 const NUMBER_BYTES: usize = 32;
 
@@ -98,10 +98,9 @@ pub(super) async fn run(args: SoakArgs) -> Result<(), Failure> {
         .failed_checks()
         .map(|row| row.what.as_str())
         .collect();
-    match broken.is_empty() {
-        true => Ok(()),
-        false => Err(drill_dir.keep_for(Failure::failed(format!("grown: {}", broken.join("; "))))),
-    }
+    broken
+        .is_empty()
+        .ok_or_else(|| drill_dir.keep_for(Failure::failed(format!("grown: {}", broken.join("; ")))))
 }
 
 /// Signs a token as an identity provider would, and writes the verification key.

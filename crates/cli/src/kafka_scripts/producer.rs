@@ -73,11 +73,12 @@ impl Syntax {
             ("headers.separator", ","),
             ("headers.key.separator", ":"),
         ];
+        // A separator is a known property even if it is not used.
+        let key_separator = properties.text("key.separator", "\t");
+        let headers = headers.map(|(key, default)| properties.text(key, default));
         let syntax = Syntax {
-            key_separator: Some(properties.text("key.separator", "\t"))
-                .filter(|_| properties.flag("parse.key", false)),
-            header_separators: Some(headers.map(|(key, default)| properties.text(key, default)))
-                .filter(|_| properties.flag("parse.headers", false)),
+            key_separator: properties.flag("parse.key", false).then_some(key_separator),
+            header_separators: properties.flag("parse.headers", false).then_some(headers),
             null_marker: properties.take("null.marker"),
             ignores_errors: properties.flag("ignore.error", false),
         };

@@ -344,11 +344,10 @@ impl Outcome {
                 count(self.changed, "record")
             )
         })?;
-        match self.errors.is_empty() {
-            true => Ok(()),
-            false => Err(Failure::failed(self.errors.join("\n"))
-                .next("See the unfinished records with `timberline queue records QUEUE`.")),
-        }
+        self.errors.is_empty().ok_or_else(|| {
+            Failure::failed(self.errors.join("\n"))
+                .next("See the unfinished records with `timberline queue records QUEUE`.")
+        })
     }
 }
 

@@ -79,7 +79,7 @@ fn show_age(age: Option<Duration>) -> String {
     let age = age
         .filter(|age| !age.is_zero())
         .map(|age| Duration::from_secs(age.as_secs()));
-    age.map_or("-".to_owned(), |age| show_duration(age))
+    age.map_or("-".to_owned(), show_duration)
 }
 
 fn queue_value(queue: &QueueDescription) -> Value {

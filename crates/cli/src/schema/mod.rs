@@ -314,13 +314,12 @@ async fn check(args: &SubmitArgs) -> Result<(), Failure> {
                 .collect(),
         },
     )?;
-    match is_compatible {
-        true => Ok(()),
-        false => Err(Failure::unhealthy(format!(
+    is_compatible.ok_or_else(|| {
+        Failure::unhealthy(format!(
             "the schema is incompatible with {}",
             printable(&args.subject)
-        ))),
-    }
+        ))
+    })
 }
 
 async fn delete(args: &DeleteArgs) -> Result<(), Failure> {

@@ -187,13 +187,9 @@ impl Translation {
             .iter()
             .filter(|(setting, variable)| asks(setting, &variable.value));
         let names: Vec<&str> = asking.map(|(_, variable)| variable.name.as_str()).collect();
-        match names.is_empty() {
-            true => Ok(()),
-            false => Err(format!(
-                "cannot apply {}. {SECURITY_ADVICE}",
-                names.join(", ")
-            )),
-        }
+        names
+            .is_empty()
+            .ok_or_else(|| format!("cannot apply {}. {SECURITY_ADVICE}", names.join(", ")))
     }
 
     fn equivalents(&mut self) -> Result<(), String> {

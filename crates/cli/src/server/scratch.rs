@@ -6,8 +6,6 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::fs::{FlockOperation, flock};
-
 const PREFIX: &str = "timberline-ephemeral-";
 /// Created after the directory is locked. An unlocked directory with this file has lost its owner.
 const MARKER: &str = "delete-if-unlocked";
@@ -42,7 +40,7 @@ impl Scratch {
 
     fn lock(path: PathBuf) -> io::Result<Scratch> {
         let lock = File::open(&path)?;
-        flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
+        lock.try_lock()?;
         Ok(Scratch { path, _lock: lock })
     }
 }

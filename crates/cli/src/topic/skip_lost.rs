@@ -108,7 +108,7 @@ pub(super) async fn run(args: SkipLostArgs) -> Result<(), Failure> {
             confirm_for(
                 &admin,
                 &args.common.client.cluster_name(),
-                &[topic.to_owned()],
+                std::slice::from_ref(topic),
                 ("topic's name", topic),
                 "permanently give up these records",
             )

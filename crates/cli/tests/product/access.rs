@@ -378,7 +378,7 @@ fn the_walkthroughs_run_one_after_another() {
         command.stdin(std::process::Stdio::null());
         crate::harness::finish_within(
             crate::harness::spawn(command),
-            std::time::Duration::from_secs(300),
+            std::time::Duration::from_mins(5),
         )
     };
     let ran = shell(&script);

@@ -18,7 +18,7 @@ use timberline_test_support::{
 };
 
 /// Timeout for commands that manage their own brokers.
-const DRILL_TIMEOUT: Duration = Duration::from_secs(300);
+const DRILL_TIMEOUT: Duration = Duration::from_mins(5);
 /// Time allowed for an interrupted command to stop its brokers.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
 

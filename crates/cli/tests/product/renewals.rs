@@ -100,10 +100,7 @@ async fn streams_outlast_their_tokens_and_a_failing_provider() {
     let missing = connect(Login::token_file(dir.path().join("token")))
         .await
         .unwrap_err();
-    assert!(
-        matches!(missing, Error::TokenUnavailable { .. }),
-        "{missing}"
-    );
+    std::assert_matches!(missing, Error::TokenUnavailable { .. });
     let is_down = Arc::default();
     let steady = connect(provider(&Arc::default())).await.unwrap();
     let interrupted = connect(provider(&is_down)).await.unwrap();

@@ -96,7 +96,7 @@ impl ProcessOptions {
     }
 
     pub(crate) fn check(&self) -> Result<()> {
-        const DAY: Duration = Duration::from_secs(86_400);
+        const DAY: Duration = Duration::from_hours(24);
         self.group.check()?;
         ensure(
             self.group.auto_commit.is_some(),

@@ -400,10 +400,9 @@ impl Scheduler {
         if index > 0 {
             return;
         }
-        while let Some(entry) = window.front().filter(|entry| entry.is_finished) {
+        while let Some(entry) = window.pop_front_if(|entry| entry.is_finished) {
             partition.bytes -= entry.bytes;
             self.bytes -= entry.bytes;
-            window.pop_front();
         }
         if window.is_empty() {
             window.shrink_to(16);

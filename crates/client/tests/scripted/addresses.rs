@@ -31,6 +31,6 @@ async fn an_unresponsive_address_does_not_delay_the_next() {
     let options = ClientOptions::default()
         .bootstrap([address.to_string(), broker.state.address.to_string()])
         // The test would hang if the client waited for this timeout.
-        .connect_timeout(Duration::from_secs(3600));
+        .connect_timeout(Duration::from_hours(1));
     with_timeout(Client::connect(options)).await.unwrap();
 }

@@ -462,7 +462,7 @@ impl MetadataService for Services {
         let partitions = self.0.logs.lock().len().min(partitions_max);
         let partitions = (0..partitions as i32).map(|partition| v1::PartitionInfo {
             partition,
-            leader_id: Some(leader_id).filter(|_| !leaderless.contains(&partition)),
+            leader_id: (!leaderless.contains(&partition)).then_some(leader_id),
             leader_epoch,
             replicas: [1].into_iter().chain(near.map(|_| 3)).collect(),
             in_sync: [1]
@@ -481,7 +481,7 @@ impl MetadataService for Services {
         Ok(Response::new(v1::GetMetadataResponse {
             cluster: Some(v1::ClusterInfo {
                 cluster_id: "test".to_owned(),
-                controller_id: Some(1).filter(|_| !self.0.faults.lock().no_controller),
+                controller_id: (!self.0.faults.lock().no_controller).then_some(1),
                 brokers: [
                     (1, Some(self.0.address)),
                     (2, led.map(|(address, _)| address)),

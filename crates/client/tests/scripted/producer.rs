@@ -343,15 +343,12 @@ async fn delivery_timeout_reports_whether_outcome_is_known_and_does_not_block() 
     broker.faults(|faults| faults.discard_batches = true);
     let swallowed = send(&producer, 0, 1..2).await.remove(0);
     let error = with_timeout(swallowed).await.unwrap_err();
-    assert!(
-        matches!(
-            error,
-            Error::DeliveryTimeout {
-                outcome_unknown: true,
-                ..
-            }
-        ),
-        "{error}"
+    std::assert_matches!(
+        error,
+        Error::DeliveryTimeout {
+            outcome_unknown: true,
+            ..
+        }
     );
 
     // The sequence gap does not block this partition or any other.
@@ -369,15 +366,12 @@ async fn delivery_timeout_reports_whether_outcome_is_known_and_does_not_block() 
     tokio::time::sleep(Duration::from_millis(50)).await;
     let unsent = send(&producer, 0, 4..5).await.remove(0);
     let error = with_timeout(unsent).await.unwrap_err();
-    assert!(
-        matches!(
-            error,
-            Error::DeliveryTimeout {
-                outcome_unknown: false,
-                ..
-            }
-        ),
-        "{error}"
+    std::assert_matches!(
+        error,
+        Error::DeliveryTimeout {
+            outcome_unknown: false,
+            ..
+        }
     );
     assert_eq!(producer.buffered_bytes(), 0);
 
@@ -399,7 +393,7 @@ async fn the_buffer_is_bounded_and_returns_rejected_records() {
     let producer = client(&broker).await.producer(small).await.unwrap();
     let record = ProducerRecord::value("t", vec![7; 1000]);
     let unknown = producer.try_send(record.clone()).unwrap_err();
-    assert!(matches!(unknown.error, Error::TopicNotReady { .. }));
+    std::assert_matches!(unknown.error, Error::TopicNotReady { .. });
     producer.prepare("t").await.unwrap();
     let mut taken = 0;
     let rejected = loop {
@@ -546,7 +540,7 @@ impl ProducerObserver for Counts {
     }
 
     fn batch_failed(&self, batch: &BatchInfo<'_>, error: &Error) {
-        assert!(matches!(error, Error::DeliveryTimeout { .. }), "{error}");
+        std::assert_matches!(error, Error::DeliveryTimeout { .. });
         let records = u64::from(batch.records);
         self.failed.fetch_add(records, Ordering::SeqCst);
     }

@@ -82,11 +82,8 @@ impl Flow {
     /// Records an acknowledgment up to `index`.
     fn accepted(&mut self, index: u64) {
         self.heartbeats = 0;
-        while let Some(&(last, bytes)) = self.in_flight.front()
-            && last <= index
-        {
+        while let Some((_, bytes)) = self.in_flight.pop_front_if(|(last, _)| *last <= index) {
             self.bytes -= bytes;
-            self.in_flight.pop_front();
         }
     }
 

@@ -175,7 +175,7 @@ fn indexes_past_the_log_end_do_not_match() {
             append(0, commit, vec![frame.clone()]),
         ] {
             let result = world.group(2).step(envelope(1, 2, 2, bad));
-            assert!(matches!(result, Err(Dropped::Malformed(_))), "{result:?}");
+            std::assert_matches!(result, Err(Dropped::Malformed(_)));
         }
     }
     // A log starts after index 0, which has no term.
@@ -214,7 +214,7 @@ fn frames_must_follow_each_other_and_the_message() {
         append(7, frames.clone()),
     ] {
         let result = world.group(2).step(envelope(1, 2, 2, bad));
-        assert!(matches!(result, Err(Dropped::Malformed(_))), "{result:?}");
+        std::assert_matches!(result, Err(Dropped::Malformed(_)));
     }
     assert_eq!(
         world.group(2).step(envelope(1, 2, 2, append(2, frames))),

@@ -50,11 +50,7 @@ impl Wire for Uuid {
 
 /// Truncates a string to fit a 16-bit length.
 fn shortened(text: &str) -> &str {
-    let mut end = text.len().min(TEXT_MAX);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    &text[..end]
+    &text[..text.floor_char_boundary(TEXT_MAX)]
 }
 
 impl Nullable for String {

@@ -26,7 +26,7 @@ const QUEUED_BYTES_MAX: u64 = 32 << 20;
 /// once.
 const LOGGED_MAX: usize = 1000;
 
-const LOG_WINDOW: Duration = Duration::from_secs(3600);
+const LOG_WINDOW: Duration = Duration::from_hours(1);
 /// Maximum number of user names logged per host for failed authentications, so that invented names
 /// cannot crowd out other events.
 const NAMES_PER_HOST_MAX: u32 = 20;

@@ -35,11 +35,11 @@ fn open(path: &Path) -> io::Result<File> {
 }
 
 fn ends_within_line(path: &Path) -> io::Result<bool> {
-    let (metadata, mut last) = (path.metadata()?, [b'\n']);
+    let (metadata, mut last) = (path.metadata()?, *b"\n");
     if metadata.is_file() && metadata.len() > 0 {
         File::open(path)?.read_exact_at(&mut last, metadata.len() - 1)?;
     }
-    Ok(last != [b'\n'])
+    Ok(last != *b"\n")
 }
 
 impl AuditFile {

@@ -23,7 +23,7 @@ use crate::replication::tier::Cleanup;
 
 /// There are this many rounds per `tier.delete_delay`, and at least one per maximum interval.
 const ROUNDS_PER_DELAY: u32 = 4;
-const ROUND_INTERVAL_MAX: Duration = Duration::from_secs(300);
+const ROUND_INTERVAL_MAX: Duration = Duration::from_mins(5);
 /// How long a failed round waits for confirmation that the metadata is current.
 const CONFIRM_WAIT: Duration = Duration::from_secs(5);
 

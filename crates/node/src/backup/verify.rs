@@ -23,7 +23,7 @@ use crate::cluster::controller::Controller;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A point is checked again after this many intervals, and at least once a day.
 const RECHECK_INTERVALS: u32 = 10;
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 /// A round that fails is repeated after this fraction of the interval.
 const RETRY_FRACTION: u32 = 16;
 /// The longest pause after a round has failed, or the statuses could not be written.

@@ -15,7 +15,7 @@ use super::warnings::differs_in_words;
 
 /// A periodic task fails if it has not reported for this many intervals, plus the slack.
 const SILENT_INTERVALS: u32 = 3;
-const SILENT_SLACK: Duration = Duration::from_secs(120);
+const SILENT_SLACK: Duration = Duration::from_mins(2);
 
 /// All tasks of a broker, by name.
 #[derive(Default)]

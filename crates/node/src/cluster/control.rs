@@ -44,7 +44,7 @@ const RECONCILE_DELAY: Duration = Duration::from_millis(100);
 const LEADER_BALANCE_INTERVAL: Duration = Duration::from_secs(3);
 /// How long continuous balancing waits after maintenance or a failure, and after an empty plan. A
 /// shorter `cluster.replacement_after` shortens it.
-const BALANCE_DELAY: Duration = Duration::from_secs(300);
+const BALANCE_DELAY: Duration = Duration::from_mins(5);
 /// A replica on disk that is missing from the metadata for this long is logged once.
 const UNKNOWN_REPLICA_GRACE: Duration = Duration::from_secs(10);
 /// Timeout for a leadership transfer.

@@ -26,7 +26,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// How long the health report shows a panic.
-const PANIC_REPORT_TIME: Duration = Duration::from_secs(600);
+const PANIC_REPORT_TIME: Duration = Duration::from_mins(10);
 
 /// A state machine that serves requests.
 pub(crate) trait Coordinator: StateMachine<Input: Send> + 'static {

@@ -14,7 +14,7 @@ const FINDINGS_MAX: usize = 10;
 const PARTITIONS_MAX: usize = 20;
 pub(super) const LINES_MAX: usize = 5;
 /// A group that went back within this time may do so again, so its rate predicts nothing.
-const REWIND_WINDOW: Duration = Duration::from_secs(300);
+const REWIND_WINDOW: Duration = Duration::from_mins(5);
 
 pub(super) type Partitions<'a> = &'a [&'a PartitionEvidence];
 

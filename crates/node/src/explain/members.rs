@@ -13,7 +13,7 @@ use super::{Cause, Evidence, PartitionEvidence, RESTARTS_MIN, millis};
 use crate::base::activity::{Event, Rejection};
 
 /// Older rejections are ignored.
-const REJECTION_WINDOW: Duration = Duration::from_secs(300);
+const REJECTION_WINDOW: Duration = Duration::from_mins(5);
 /// One rejection of an instance ID is normal if a new process starts before the old one has stopped.
 const DUPLICATES_MIN: usize = 2;
 /// Partitions whose progress ended within this time may have been stopped by the same crash.

@@ -28,12 +28,12 @@ use crate::base::activity::{Event, FailedCommit, Rejection};
 /// Younger transactions are part of normal operation.
 const TRANSACTION_AGE_MIN: Duration = Duration::from_secs(2);
 /// Older membership changes are ignored.
-const EVENT_WINDOW: Duration = Duration::from_secs(1800);
+const EVENT_WINDOW: Duration = Duration::from_mins(30);
 /// A series of disruptions is over after this pause, or after twice its average interval.
 const QUIET_PERIOD_MIN: Duration = Duration::from_secs(60);
 /// Clients can wait for a hung coordinator for their request timeout, 60 s in librdkafka, and then
 /// have to rejoin.
-const COORDINATOR_SEARCH_MAX: Duration = Duration::from_secs(120);
+const COORDINATOR_SEARCH_MAX: Duration = Duration::from_mins(2);
 /// The number of disruptions that count as repeated rebalances, and as a crash loop.
 const REBALANCES_MIN: usize = 3;
 const RESTARTS_MIN: usize = 2;

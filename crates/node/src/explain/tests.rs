@@ -635,7 +635,7 @@ fn a_young_record_after_compacted_ones_is_not_healthy() {
     let mut evidence = group(1);
     let partition = &mut evidence.partitions[0];
     partition.position.next_record += 50;
-    partition.unchanged_for = Some(Duration::from_secs(3600));
+    partition.unchanged_for = Some(Duration::from_hours(1));
     assert_eq!(diagnose(&evidence).status, "unknown");
     let partition = &mut evidence.partitions[0];
     (partition.committed, partition.unchanged_for) = (None, None);

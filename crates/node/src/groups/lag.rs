@@ -27,7 +27,7 @@ use crate::replication::positions::{PositionQuery, fetch_positions};
 use crate::replication::replicas::LocalReplicas;
 
 /// How long consumer lag updates continue after the last scrape.
-const ACTIVE_AFTER_SCRAPE: Duration = Duration::from_secs(120);
+const ACTIVE_AFTER_SCRAPE: Duration = Duration::from_mins(2);
 /// Consumer lag results expire once they are older than both of these limits.
 const STALE_INTERVALS: u32 = 3;
 const STALE_AFTER: Duration = Duration::from_secs(15);

@@ -129,6 +129,10 @@ pub(super) fn call_error(address: &str, status: &Status, may_be_refused: bool) -
 impl Connection {
     /// Connects to HOST:PORT. `own` is this broker's listener, given when the target must be
     /// another broker.
+    #[allow(
+        clippy::result_large_err,
+        reason = "it fails at most once per connection"
+    )]
     pub(super) async fn open(
         address: &str,
         own: Option<SocketAddr>,

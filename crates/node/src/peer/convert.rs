@@ -222,8 +222,8 @@ fn push_heartbeat(heartbeats: &mut Vec<u8>, kind: u8, envelope: &Envelope, commi
 /// # Errors
 /// `MALFORMED_MESSAGE`: invalid or too many heartbeats.
 fn read_heartbeats(bytes: &[u8], envelopes: &mut Vec<Envelope>) -> Result<(), ApiError> {
-    let heartbeats = bytes.chunks_exact(HEARTBEAT_LEN);
-    if !heartbeats.remainder().is_empty() || heartbeats.len() > BATCH_MESSAGES {
+    let (heartbeats, rest) = bytes.as_chunks::<HEARTBEAT_LEN>();
+    if !rest.is_empty() || heartbeats.len() > BATCH_MESSAGES {
         return Err(malformed(format!(
             "invalid length of packed heartbeats: {} bytes",
             bytes.len()

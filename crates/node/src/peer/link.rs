@@ -212,6 +212,10 @@ impl LinkConnection {
         }
     }
 
+    #[allow(
+        clippy::result_large_err,
+        reason = "it fails at most once per connection"
+    )]
     async fn dial(&self) -> Result<Established, Failure> {
         let (own, tls) = (Some(self.peers.listener()), self.peers.tls());
         let opened = Connection::open(&self.address, own, self.purpose, tls, &self.packets);
@@ -239,6 +243,10 @@ impl LinkConnection {
 
     /// Opens the stream for one send queue. Its batches are held until the returned sender is
     /// signaled.
+    #[allow(
+        clippy::result_large_err,
+        reason = "it fails at most once per connection"
+    )]
     async fn open_stream(
         &self,
         connection: &Connection,

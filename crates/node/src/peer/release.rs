@@ -57,10 +57,12 @@ pub(crate) fn check_release(identity: &pb::PeerIdentity) -> Result<(), ApiError>
 /// Each admitted sender's latest boot ID, and whether its release has passed the check. A sender
 /// opens a stream for each shard, and is asked only once.
 #[derive(Default)]
-pub(super) struct CheckedSenders(Mutex<BTreeMap<i32, (u64, Arc<OnceCell<()>>)>>);
+pub(super) struct CheckedSenders(Mutex<BTreeMap<i32, (u64, Passed)>>);
+
+type Passed = Arc<OnceCell<()>>;
 
 impl CheckedSenders {
-    fn of(&self, hello: &Hello) -> Arc<OnceCell<()>> {
+    fn of(&self, hello: &Hello) -> Passed {
         let mut senders = self.0.lock();
         let sender = senders.entry(hello.broker_id).or_default();
         if sender.0 != hello.boot_id {

@@ -29,7 +29,7 @@ use crate::peer::calls;
 const ORDINARY_WAIT: Duration = Duration::from_secs(1);
 /// The first and the longest wait of a suspect record for a busy worker. The wait doubles after each
 /// failure, and the worker then gets other records for several times as long.
-const SUSPECT_WAIT: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
+const SUSPECT_WAIT: (Duration, Duration) = (Duration::from_secs(5), Duration::from_mins(5));
 const REST_FACTOR: u32 = 4;
 /// A broker stops asking for a worker that has not fetched from it for this long.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);

@@ -29,7 +29,6 @@ impl Access for Registry {
 
     fn require(&self, right: Right<'_>) -> Result<(), Error> {
         self.may(right)
-            .then_some(())
             .ok_or_else(|| Error::forbidden(String::new()))
     }
 }

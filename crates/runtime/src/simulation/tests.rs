@@ -6,7 +6,7 @@ use super::sync::{Condvar, Mutex, mpsc};
 use super::*;
 use crate::spawn_blocking;
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 struct Healthy;
 

@@ -37,13 +37,12 @@ fn check_text(field: &str, text: &str) -> Result<(), ApiError> {
         && text.len() <= TEXT_BYTES_MAX
         && !text.chars().any(char::is_control)
         && text.trim() == text;
-    match fits {
-        true => Ok(()),
-        false => Err(ApiError::invalid(
+    fits.ok_or_else(|| {
+        ApiError::invalid(
             field,
             format!("`{field}` must have 1 to {TEXT_BYTES_MAX} visible characters"),
-        )),
-    }
+        )
+    })
 }
 
 impl Acl {

@@ -53,15 +53,12 @@ pub fn check_name(name: &str) -> Result<(), ApiError> {
             .bytes()
             .all(|b| b.is_ascii_graphic() && !matches!(b, b':' | b',' | b'='))
         && name != "*";
-    match fits {
-        true => Ok(()),
-        false => Err(ApiError::invalid(
+    fits.ok_or_else(|| ApiError::invalid(
             "name",
             format!(
                 "a username must have 1 to {NAME_BYTES_MAX} visible ASCII characters, excluding `:`, `,` and `=`"
             ),
-        )),
-    }
+        ))
 }
 
 /// # Errors

@@ -289,6 +289,6 @@ mod tests {
         let result = Output::create(&log, &input)
             .unwrap()
             .push(&original, &vec![0; PAYLOAD_LEN_MAX + 1]);
-        assert!(matches!(result, Err(Error::TooLarge { .. })), "{result:?}");
+        std::assert_matches!(result, Err(Error::TooLarge { .. }));
     }
 }

@@ -12,7 +12,7 @@ const UNIQUE_MOUNT_ID: u32 = 0x4000;
 pub(super) fn of(path: &Path) -> Option<String> {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let instance = superblock(path).or_else(|| mount(path))?;
-    Some(format!("{} {instance}", boot.trim())).filter(|_| !boot.trim().is_empty())
+    (!boot.trim().is_empty()).then(|| format!("{} {instance}", boot.trim()))
 }
 
 /// These file systems have a directory in sysfs while they are mounted anywhere, and the kernel does not

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use rustix::fs::{Advice, AtFlags, FallocateFlags, FlockOperation, OFlags, StatxFlags};
+use rustix::fs::{Advice, AtFlags, FallocateFlags, OFlags, StatxFlags};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 use timberline_runtime::sync::Mutex;
@@ -155,7 +155,7 @@ impl Disk for RealDisk {
         };
         // flock belongs to the open file, not to the process: a second lock in this process
         // conflicts too.
-        rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
+        file.try_lock()?;
         let locked = file.metadata()?;
         let path = path.to_owned();
         let presence_check = move || match std::fs::metadata(&path) {

@@ -42,7 +42,7 @@ use crate::format::footer::{Footer, TRAILER_LEN};
 const DIR: &str = "pool";
 /// A pooled file that is not reused within this time is deleted, because retention guarantees that
 /// expired records are removed.
-pub(crate) const READY_AGE_MAX: Duration = Duration::from_secs(300);
+pub(crate) const READY_AGE_MAX: Duration = Duration::from_mins(5);
 /// The interval for checking file ages and free space.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after each step of the pool thread, as a multiple of the step's duration.

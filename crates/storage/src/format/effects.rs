@@ -108,7 +108,7 @@ pub(crate) fn validate_frame(header: &FrameHeader, payload: &[u8]) -> Result<(),
         EntryKind::Data | EntryKind::Compacted => {
             let batch = BatchHeader::decode(payload).map_err(|_| FrameFault::BatchHeader)?;
             let agrees = i64::from(batch.last_offset_delta) + 1 == i64::from(header.record_count);
-            agrees.then_some(()).ok_or(FrameFault::BatchHeader)
+            agrees.ok_or(FrameFault::BatchHeader)
         }
         EntryKind::Decision => match Decision::decode(payload) {
             Some(decision) if decision.goal.compact_below <= header.base_offset => Ok(()),

@@ -76,10 +76,8 @@ impl Memberships {
     /// Commits the entries up to `index`. Returns whether the committed membership changed.
     pub(crate) fn commit(&mut self, index: u64) -> bool {
         let before = self.committed.index;
-        while self.uncommitted.front().is_some_and(|m| m.index <= index) {
-            if let Some(membership) = self.uncommitted.pop_front() {
-                self.committed = membership;
-            }
+        while let Some(membership) = self.uncommitted.pop_front_if(|m| m.index <= index) {
+            self.committed = membership;
         }
         self.committed.index != before
     }

@@ -137,8 +137,7 @@ impl RaftLog {
     pub(crate) fn seal_closed(self: &Arc<Self>) {
         let mut state = self.state.lock();
         let files = self.segments.read().clone();
-        for pair in files.windows(2) {
-            let (segment, next) = (&pair[0], &pair[1]);
+        for [segment, next] in files.array_windows() {
             let complete =
                 next.first.index <= state.committed.index && segment.end() == next.first.pos;
             if complete

@@ -306,9 +306,8 @@ impl Unsynced {
 
     fn advance(&mut self) -> Option<u64> {
         let before = self.durable;
-        while let Some(sync) = self.pending_syncs.front().filter(|sync| sync.done) {
+        while let Some(sync) = self.pending_syncs.pop_front_if(|sync| sync.done) {
             self.durable = self.durable.max(sync.last_index);
-            self.pending_syncs.pop_front();
         }
         (self.durable > before).then_some(self.durable)
     }

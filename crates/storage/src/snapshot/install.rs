@@ -440,13 +440,7 @@ impl Install {
         let agrees = state.is_some_and(|(_, members)| {
             (members.index, &members.payload) == (manifest.membership_index, &manifest.membership)
         });
-        match agrees {
-            true => Ok(()),
-            false => Err(Error::corrupt(
-                name,
-                "the footer does not match the manifest",
-            )),
-        }
+        agrees.ok_or_else(|| Error::corrupt(name, "the footer does not match the manifest"))
     }
 
     /// Verifies the complete snapshot and makes its segments, directory and checkpoint row durable.
@@ -740,13 +734,9 @@ impl<'a> FrameVerifier<'a> {
             }
             None => position == last,
         };
-        match ends_right {
-            true => Ok(()),
-            false => Err(Error::corrupt(
-                name,
-                "the end of the segment does not match the manifest",
-            )),
-        }
+        ends_right.ok_or_else(|| {
+            Error::corrupt(name, "the end of the segment does not match the manifest")
+        })
     }
 
     fn follow(&self, header: &FrameHeader) -> Result<()> {

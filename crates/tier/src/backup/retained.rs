@@ -83,7 +83,7 @@ impl Retained {
             retained.objects.insert(id.secrets_name(cluster));
             if Some(id) == oldest {
                 let is_kept = !archive.bucket.has_bug(Bug::EarlyDelete);
-                retained.oldest = Some((id.number, pointers)).filter(|_| is_kept);
+                retained.oldest = is_kept.then_some((id.number, pointers));
                 let topics = point.info.topics.into_iter();
                 retained.oldest_topics = topics.map(|topic| (topic.uuid(), topic)).collect();
                 continue;

@@ -88,9 +88,7 @@ pub struct Checker<'a> {
 }
 
 fn require(holds: bool, problem: &str) -> Result<()> {
-    holds
-        .then_some(())
-        .ok_or_else(|| Error::Unavailable(problem.to_owned()))
+    holds.ok_or_else(|| Error::Unavailable(problem.to_owned()))
 }
 
 async fn put(service: &Service, name: &str, parts: Vec<Bytes>) -> Result<()> {

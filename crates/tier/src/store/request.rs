@@ -17,7 +17,7 @@ const CAUSE_LEN_MAX: usize = 600;
 /// While a store hangs, it gets one request in this interval.
 const TRIAL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a rejected write shows that the store is full.
-const FULL_AGE_MAX: Duration = Duration::from_secs(120);
+const FULL_AGE_MAX: Duration = Duration::from_mins(2);
 
 /// Error codes that mean that the whole bucket or container is missing.
 const NO_BUCKET: [&str; 2] = ["NoSuchBucket", "ContainerNotFound"];

@@ -80,10 +80,8 @@ impl Stores {
     }
 
     fn check_writable(&self, name: &str) -> Result<()> {
-        match self.writer.as_deref() == Some(cluster_of(name)) {
-            true => Ok(()),
-            false => Err(Error::Unavailable(format!("{name} is read-only"))),
-        }
+        (self.writer.as_deref() == Some(cluster_of(name)))
+            .ok_or_else(|| Error::Unavailable(format!("{name} is read-only")))
     }
 }
 

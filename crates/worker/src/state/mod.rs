@@ -92,13 +92,9 @@ impl Store {
             return Err(unusable(key, cause.into()));
         }
         let value = state.map(|_| &self.value[..]);
-        match self.cache.write(&self.key, slot, value) {
-            true => Ok(()),
-            false => Err(unusable(
-                key,
-                "a single event grows the cache beyond 3 GiB".into(),
-            )),
-        }
+        self.cache
+            .write(&self.key, slot, value)
+            .ok_or_else(|| unusable(key, "a single event grows the cache beyond 3 GiB".into()))
     }
 
     /// Removes the earliest timer at or before the watermark, and returns its time and key.

@@ -149,10 +149,7 @@ fn error_names_the_damaged_or_missing_file() {
             }
             .unwrap();
             let error = open_error(&world, sums());
-            assert!(
-                matches!(&error, Error::SnapshotDamaged { path: named, .. } if named == path.as_ref()),
-                "{error}"
-            );
+            std::assert_matches!(&error, Error::SnapshotDamaged { path: named, .. } if named == path.as_ref());
         }
     }
 }
@@ -216,10 +213,10 @@ fn a_file_of_redb_2_with_other_state_is_rebuilt_from_the_snapshot() {
 fn a_local_store_in_use_is_left_alone() {
     let world = world_with(1);
     let first = world.open(0, sums()).unwrap();
-    assert!(matches!(
+    std::assert_matches!(
         world.open(0, sums()).err().unwrap(),
         Error::LocalStore { .. }
-    ));
+    );
     drop(first);
     assert_eq!(
         (next_row(&world, 0), world.recorder.read().restored_bytes),
@@ -266,9 +263,7 @@ fn a_new_version_reads_old_state_and_a_downgrade_is_rejected() {
     add(&mut world.open(0, job()).unwrap(), 0..1).unwrap();
     add(&mut world.open(2, job()).unwrap(), 0..2).unwrap();
     assert_eq!(world.committed().rows[2..], ["2 in 1", "3 in 2", "2 in 1"]);
-    assert!(
-        matches!(open_error(&world, sums()), Error::Incompatible(message) if message.contains("version 2"))
-    );
+    std::assert_matches!(open_error(&world, sums()), Error::Incompatible(message) if message.contains("version 2"));
 }
 
 #[test]
@@ -279,9 +274,7 @@ fn changed_state_type_windows_or_offset_are_rejected() {
     let windows =
         Job::read("job", "input", parse).windows(minute, |_: &mut u64, _| {}, |_, _| None);
     for (job, expected) in [(floats, "f64 by key"), (windows, "windows of 60000 ms")] {
-        assert!(
-            matches!(open_error(&world, job), Error::Incompatible(message) if message.contains(expected))
-        );
+        std::assert_matches!(open_error(&world, job), Error::Incompatible(message) if message.contains(expected));
     }
     assert_eq!(next_row(&world, 0), "k0000=2");
     world
@@ -292,9 +285,7 @@ fn changed_state_type_windows_or_offset_are_rejected() {
         .as_mut()
         .unwrap()
         .offset = 0;
-    assert!(
-        matches!(open_error(&world, sums()), Error::Incompatible(message) if message.contains("moved to 0"))
-    );
+    std::assert_matches!(open_error(&world, sums()), Error::Incompatible(message) if message.contains("moved to 0"));
     world
         .table
         .committed
@@ -303,9 +294,7 @@ fn changed_state_type_windows_or_offset_are_rejected() {
         .as_mut()
         .unwrap()
         .snapshot = "worker-2 a b".to_owned();
-    assert!(
-        matches!(open_error(&world, sums()), Error::Incompatible(message) if message.contains("newer worker"))
-    );
+    std::assert_matches!(open_error(&world, sums()), Error::Incompatible(message) if message.contains("newer worker"));
 }
 
 #[test]

@@ -105,10 +105,7 @@ async fn foreign_snapshots_and_added_partitions_are_rejected() {
         let error = start(&broker, sums_of(source(name, topic)), options())
             .error()
             .await;
-        assert!(
-            matches!(&error, Error::Incompatible(message) if message.contains(expected)),
-            "{error}"
-        );
+        std::assert_matches!(&error, Error::Incompatible(message) if message.contains(expected));
     }
     let running = start(&broker, sums(), options());
     broker.wait_for_members("job", 1).await;
@@ -122,10 +119,7 @@ async fn foreign_snapshots_and_added_partitions_are_rejected() {
         running.error().await,
         start(&broker, sums(), options()).error().await,
     ] {
-        assert!(
-            matches!(&error, Error::Incompatible(message) if message.contains("of 2 partitions")),
-            "{error}"
-        );
+        std::assert_matches!(&error, Error::Incompatible(message) if message.contains("of 2 partitions"));
     }
     add(&broker, "2", options().accept_added_partitions(true)).await;
     assert_eq!(lines(&broker.read("out").await), ["k:1", "k:3"]);
@@ -140,10 +134,7 @@ async fn without_its_offsets_a_job_stops_until_it_may_adopt_its_snapshots() {
     })
     .await;
     let error = start(&broker, sums(), options(&broker, "a")).error().await;
-    assert!(
-        matches!(error, Error::CheckpointLost { partition: 0 }),
-        "{error}"
-    );
+    std::assert_matches!(error, Error::CheckpointLost { partition: 0 });
     add(&broker, "2", options(&broker, "a").adopt_snapshots(true)).await;
     assert_eq!(lines(&broker.read("out").await), ["k:1", "k:3"]);
 }
@@ -158,10 +149,7 @@ async fn a_duplicate_instance_id_fences_the_first_worker() {
     let second = start(&broker, sums(), options("b"));
     broker.write([record("2")]).await;
     let error = first.error().await;
-    assert!(
-        matches!(&error, Error::Client(error) if error.reason() == Some(Reason::InstanceFenced)),
-        "{error}"
-    );
+    std::assert_matches!(&error, Error::Client(error) if error.reason() == Some(Reason::InstanceFenced));
     broker.caught_up("job").await;
     second.stop().await;
     assert_eq!(lines(&broker.read("out").await), ["k:1", "k:3"]);
@@ -178,7 +166,7 @@ async fn previous_owners_open_transaction_is_aborted_immediately() {
         owner.membership().borrow().epoch > 0
     })
     .await;
-    let longer_than_the_test = TransactionOptions::default().timeout(Duration::from_secs(600));
+    let longer_than_the_test = TransactionOptions::default().timeout(Duration::from_mins(10));
     let mut producer = broker
         .client
         .transactional_producer("job/0", longer_than_the_test)
@@ -248,7 +236,7 @@ async fn a_failing_store_stalls_the_job_until_its_timeout() {
     )
     .error()
     .await;
-    assert!(matches!(error, Error::SnapshotStore { .. }), "{error}");
+    std::assert_matches!(error, Error::SnapshotStore { .. });
     assert_eq!(
         (
             broker.committed("job").await,
@@ -272,10 +260,7 @@ async fn a_job_panic_stops_the_worker_without_committing_the_record() {
     add(&broker, "1", options(&broker, "a")).await;
     broker.write([record("13")]).await;
     let error = start(&broker, sums(), options(&broker, "a")).error().await;
-    assert!(
-        matches!(&error, Error::Thread { partition: 0, message } if message.contains("unlucky")),
-        "{error}"
-    );
+    std::assert_matches!(&error, Error::Thread { partition: 0, message } if message.contains("unlucky"));
     assert_eq!(broker.committed("job").await, 1);
 }
 

@@ -69,13 +69,13 @@ const ACK_GAP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a graceful broker shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for replicas to catch up.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(180);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(3);
 /// How long a lost broker stays down.
 const OUTAGE_DURATION: Duration = Duration::from_secs(10);
 /// Interval between checks for acknowledgements.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// Timeout for a long-running cluster operation.
-const OPERATION_TIMEOUT: Duration = Duration::from_secs(600);
+const OPERATION_TIMEOUT: Duration = Duration::from_mins(10);
 /// Interval between polls of a cluster operation's status.
 const OPERATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Every Nth repetition targets the controller.

@@ -27,7 +27,7 @@ use crate::observer::{Observer, POLL_INTERVAL};
 /// The partition that is rebuilt.
 const PARTITION: i32 = 0;
 /// Timeout for rebuilding the replica.
-const REBUILD_TIMEOUT: Duration = Duration::from_secs(900);
+const REBUILD_TIMEOUT: Duration = Duration::from_mins(15);
 /// How often leadership is transferred to the rebuilt replica, and the timeout of each attempt.
 const TRANSFER_ATTEMPTS: u32 = 10;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);

@@ -36,7 +36,7 @@ const INPUT_BYTES: usize = 8 << 10;
 const TRANSACTION_RECORDS_MAX: usize = 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for a restore, and for the pipeline to catch up.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Options of the drill.
 #[derive(Clone, Debug)]

@@ -32,9 +32,9 @@ use crate::observer::{Observer, POLL_INTERVAL};
 /// Number of brokers killed when only partitions, not the metadata, should lose their majority.
 const LOST: usize = 2;
 /// How long the recovery may take.
-const RECOVER_TIMEOUT: Duration = Duration::from_secs(120);
+const RECOVER_TIMEOUT: Duration = Duration::from_mins(2);
 /// Timeout for all replicas to get back in sync.
-const HEAL_TIMEOUT: Duration = Duration::from_secs(180);
+const HEAL_TIMEOUT: Duration = Duration::from_mins(3);
 /// Delivery timeout for the first load phase, whose pending records get no response after the
 /// brokers are killed.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);

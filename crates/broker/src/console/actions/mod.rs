@@ -53,9 +53,7 @@ fn count(number: impl ToString, noun: &str) -> String {
 /// Refuses a confirmation whose preview would now be different.
 fn check_unchanged(confirmed: &Value, now: &Value) -> Result<(), ApiError> {
     let message = "the preview is out of date, so nothing was changed; go back and preview again";
-    (confirmed == now)
-        .then_some(())
-        .ok_or_else(|| ApiError::invalid("confirmed", message))
+    (confirmed == now).ok_or_else(|| ApiError::invalid("confirmed", message))
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {

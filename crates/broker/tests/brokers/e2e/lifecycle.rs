@@ -46,12 +46,9 @@ async fn a_restart_keeps_records_offsets_and_producers() {
 async fn a_second_broker_on_the_directory_is_rejected() {
     let broker = TestBroker::start().await;
     let error = Broker::start(config(&broker.dir)).await.err().unwrap();
-    assert!(
-        matches!(
-            error,
-            Error::Storage(timberline_storage::Error::Locked { .. })
-        ),
-        "{error}"
+    std::assert_matches!(
+        error,
+        Error::Storage(timberline_storage::Error::Locked { .. })
     );
     broker.topic("t", 1, &[]).await;
 }

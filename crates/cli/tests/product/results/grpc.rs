@@ -260,7 +260,7 @@ pub(super) async fn large_calls(cluster: &Cluster, ledger: &Ledger, mut rng: Sma
     ] {
         let partition = rng.random_range(0..PARTITIONS);
         let call = Call::of(LARGE, partition, count, bytes);
-        let producer = Some(cluster.idempotent_producer().await).filter(|_| is_idempotent);
+        let producer = is_idempotent.then_some(cluster.idempotent_producer().await);
         let broker = (cluster.leader(LARGE.name, partition).await + usize::from(is_forwarded)) % 3;
         let (claims, _) = send_once(cluster.channels[broker].clone(), &call, producer).await;
         // The leader may have changed, which makes the call a forwarded one.

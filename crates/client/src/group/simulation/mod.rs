@@ -234,8 +234,8 @@ impl World {
     }
 
     fn start(&mut self, at: usize, tp: TopicIdPartition, from: i64) {
-        for other in 0..self.processes.len() {
-            let reads = self.processes[other].reading.contains_key(&tp);
+        for (other, process) in self.processes.iter().enumerate() {
+            let reads = process.reading.contains_key(&tp);
             assert!(!reads, "{tp:?} is read by {other} and started by {at}");
         }
         let read = self.read.entry(tp).or_default();

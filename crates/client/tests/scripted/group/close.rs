@@ -199,15 +199,12 @@ async fn an_unfinished_listener_is_reported() {
             assert_eq!(listener.assigned.load(Ordering::SeqCst), 2);
         }
         let error = with_timeout(consumer.close()).await.unwrap_err();
-        assert!(
-            matches!(
-                error,
-                Error::ListenerUnfinished {
-                    method: "revoked",
-                    ..
-                }
-            ),
-            "{error}"
+        std::assert_matches!(
+            error,
+            Error::ListenerUnfinished {
+                method: "revoked",
+                ..
+            }
         );
         assert_eq!(error.to_string().contains("as scripted"), panics, "{error}");
     }
@@ -218,8 +215,5 @@ async fn a_seek_beyond_the_end_does_not_replay_the_partition() {
     let (_broker, mut consumer) = after_three_records(options().auto_commit(None)).await;
     consumer.seek("t", 0, Position::Offset(4)).await.unwrap();
     let next = with_timeout(consumer.recv()).await;
-    assert!(
-        matches!(next, Err(Error::OffsetOutOfRange { offset: 4, .. })),
-        "{next:?}"
-    );
+    std::assert_matches!(next, Err(Error::OffsetOutOfRange { offset: 4, .. }));
 }

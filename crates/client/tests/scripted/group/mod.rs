@@ -31,7 +31,7 @@ fn options() -> GroupOptions {
 
 /// Returns options that commit offsets only explicitly or when a partition is released.
 fn without_periodic_commits() -> GroupOptions {
-    options().auto_commit(Duration::from_secs(3_600))
+    options().auto_commit(Duration::from_hours(1))
 }
 
 async fn member(broker: &Broker, options: GroupOptions) -> GroupConsumer {
@@ -330,10 +330,7 @@ async fn commits_are_retried_and_rewind_only_explicitly() {
         committer.commit([OffsetCommit::new("t", 1, 4)]).await
     });
     let error = with_timeout(elsewhere).await.unwrap().unwrap_err();
-    assert!(
-        matches!(error, Error::NotAssigned { partition: 1, .. }),
-        "{error}"
-    );
+    std::assert_matches!(error, Error::NotAssigned { partition: 1, .. });
     assert_eq!(groups.0.lock().committed[&0], 4);
     // Without auto-commit, `close` commits nothing.
     expect(&mut consumer, 0, 1..9).await;
@@ -384,7 +381,7 @@ async fn pausing_a_partition_does_not_affect_others() {
     consumer.resume("t", 0).unwrap();
     expect(&mut consumer, 0, 4..9).await;
     let error = consumer.pause("t", 7).unwrap_err();
-    assert!(matches!(error, Error::NotAssigned { .. }));
+    std::assert_matches!(error, Error::NotAssigned { .. });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

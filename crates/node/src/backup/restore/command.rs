@@ -218,12 +218,9 @@ fn renew_ids(topics: &mut [pb::CreateTopic]) {
 }
 
 pub(super) fn check_can_replace(replicas: &LocalReplicas) -> Result<(), ApiError> {
-    match replicas.has_point_states() {
-        true => Ok(()),
-        false => Err(rejected(format!(
+    replicas.has_point_states().ok_or_else(|| rejected(format!(
             "returning to one of this cluster's own points requires feature level {VERIFIED_BACKUP_LEVEL}; see `timberline cluster level`"
-        ))),
-    }
+        )))
 }
 
 /// The command for all topics of a point and its group settings.

@@ -11,7 +11,7 @@ use super::{ClientKey, Recent};
 /// How long a client counts as throttled after its last delayed request.
 const THROTTLE_TTL: Duration = Duration::from_secs(5);
 /// How long a denial is remembered. Some clients exit at the first one.
-const DENIAL_TTL: Duration = Duration::from_secs(900);
+const DENIAL_TTL: Duration = Duration::from_mins(15);
 /// Longer names are invalid, and are not stored.
 const NAME_BYTES_MAX: usize = 256;
 

@@ -11,7 +11,7 @@ use super::{ClientKey, Rate};
 const FETCHERS_MAX: usize = 32;
 const PER_CLIENT_MAX: usize = 8;
 /// How long a request for a deleted offset is remembered.
-const DELETED_TTL: Duration = Duration::from_secs(300);
+const DELETED_TTL: Duration = Duration::from_mins(5);
 /// How long a failed read is reported after the client's last attempt.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
 /// A wait for records that may have been written long before, such as those of a transaction.

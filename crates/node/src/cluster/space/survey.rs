@@ -14,7 +14,7 @@ use crate::replication::replicas::LocalReplicas;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Write rates are averaged over about this long.
-const RATE_WINDOW: Duration = Duration::from_secs(600);
+const RATE_WINDOW: Duration = Duration::from_mins(10);
 /// A new controller averages over at least this long, so that a burst does not move replicas.
 const RATE_WINDOW_MIN: Duration = Duration::from_secs(30);
 

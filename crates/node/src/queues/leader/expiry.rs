@@ -17,7 +17,7 @@ const MARGIN_MS_MIN: u64 = 2_000;
 const MARGIN_MS_MAX: u64 = 600_000;
 /// How long retention waits for the jobs whose back-off it has ended: while no worker processes them, and in total.
 const HOLD_IDLE_MAX: Duration = Duration::from_secs(30);
-const HOLD_MAX: Duration = Duration::from_secs(600);
+const HOLD_MAX: Duration = Duration::from_mins(10);
 
 /// The jobs that retention waits for.
 struct Retried {

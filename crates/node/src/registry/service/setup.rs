@@ -48,5 +48,5 @@ impl Setup {
 fn check_creatable(table: &Table, has_listener: bool) -> Result<(), ApiError> {
     check_registry_level(table, "the schema registry")?;
     check_no_earlier(table, DEFAULT_TOPIC)?;
-    has_listener.then_some(()).ok_or_else(not_enabled)
+    has_listener.ok_or_else(not_enabled)
 }

@@ -8,9 +8,9 @@ const SAME_STALL: Duration = Duration::from_secs(2);
 const STALLS_TOLERATED: u32 = 2;
 /// How long the broker must be stable after the next stall. Doubles with each further one.
 const PERIOD_MIN: Duration = Duration::from_secs(30);
-const PERIOD_MAX: Duration = Duration::from_secs(1800);
+const PERIOD_MAX: Duration = Duration::from_mins(30);
 /// The count starts again after leading for this long without a stall.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
+const FORGOTTEN_AFTER: Duration = Duration::from_mins(10);
 
 #[derive(Default)]
 pub(crate) struct Stability {

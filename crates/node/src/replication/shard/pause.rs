@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn a_pause_is_valid_only_if_no_shard_has_resumed() {
-        for (timeout, is_valid) in [(Duration::ZERO, false), (Duration::from_secs(3600), true)] {
+        for (timeout, is_valid) in [(Duration::ZERO, false), (Duration::from_hours(1), true)] {
             let (gate, (cuts, reported)) = (Gate::new(timeout), oneshot::channel());
             let pause = Pause {
                 gate: Arc::clone(&gate),

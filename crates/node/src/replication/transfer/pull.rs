@@ -27,7 +27,7 @@ use crate::replication::leadership::Topology;
 /// previous one, unless writes outpace the network or a disk.
 const NEWER_SNAPSHOTS_MAX: usize = 64;
 /// After an error, a transfer is retried for as long as it has been running, up to this limit.
-const RETRY_TIME_MAX: Duration = Duration::from_secs(600);
+const RETRY_TIME_MAX: Duration = Duration::from_mins(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a follower checks whether a checkpoint has freed enough space, and the interval.
 const ROOM_CHECKS: usize = 10;

@@ -160,7 +160,7 @@ fn a_directory_is_inspected_and_recovered() {
     assert_eq!((hard.term, hard.vote, hard.commit), (done.term, 0, 9));
     // The broker is now the only voter, so there is no lost majority to recover from.
     let again = recover(&disk, &[4]);
-    assert!(matches!(again, Err(Error::Refused(_))), "{again:?}");
+    std::assert_matches!(again, Err(Error::Refused(_)));
 }
 
 #[test]
@@ -179,18 +179,15 @@ fn unnecessary_recovery_is_rejected() {
     let store = Store::open(disk_of(&disk), Path::new(DIR), StoreOptions::default());
     let running = store.unwrap();
     let rejected = recover(&disk, &[2, 3]);
-    assert!(
-        matches!(
-            &rejected,
-            Err(Error::Storage(timberline_storage::Error::Locked { .. }))
-        ),
-        "{rejected:?}"
+    std::assert_matches!(
+        &rejected,
+        Err(Error::Storage(timberline_storage::Error::Locked { .. }))
     );
     drop(running);
     // Inspection does not create a data directory.
     let empty = FaultDisk::new(5);
     let rejected = inspect(disk_of(&empty), Path::new("/elsewhere"));
-    assert!(matches!(rejected, Err(Error::Metadata(_))), "{rejected:?}");
+    std::assert_matches!(rejected, Err(Error::Metadata(_)));
     assert!(disk_of(&empty).list(Path::new("/elsewhere")).is_err());
 }
 

@@ -209,7 +209,7 @@ pub(super) async fn verify(
 }
 
 pub(super) fn suspect((topic, partition): (Uuid, u32), damage: &Damage) -> pb::PointDamage {
-    let offsets = Some(&damage.offsets).filter(|_| !damage.is_manifest);
+    let offsets = (!damage.is_manifest).then_some(&damage.offsets);
     pb::PointDamage {
         topic_id: id_bytes(topic),
         partition,

@@ -14,7 +14,7 @@ use crate::session::{Call, Operation, Session};
 use crate::tiering::{self, identity};
 
 /// Timeout for the leader's response. One call may download a whole segment.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(120);
+const FORWARD_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Forwards a call that failed because another broker leads its partition.
 async fn forward<C: Call>(

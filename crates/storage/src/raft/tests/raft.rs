@@ -146,10 +146,7 @@ fn unexpected_frames_get_distinct_errors() {
     let mut other = header;
     other.chain += 1;
     let expected = header.chain;
-    assert!(matches!(
-        rejected(&other, &payload),
-        Error::Diverged { index: 1, expected: e, .. } if e == expected
-    ));
+    std::assert_matches!(rejected(&other, &payload), Error::Diverged { index: 1, expected: e, .. } if e == expected);
     let mut rotten = payload.to_vec();
     rotten[68] ^= 1;
     assert_eq!(fault(&header, &rotten.into()), FrameFault::Payload);
@@ -170,10 +167,7 @@ fn unexpected_frames_get_distinct_errors() {
     altered.kind = EntryKind::Noop;
     (altered.term, altered.payload_len, altered.record_count) = (2, 0, 0);
     altered.payload_crc = 0;
-    assert!(matches!(
-        rejected(&altered, &Bytes::new()),
-        Error::Refused(_)
-    ));
+    std::assert_matches!(rejected(&altered, &Bytes::new()), Error::Refused(_));
 }
 
 #[test]
@@ -460,7 +454,7 @@ fn truncated_segment_is_not_sealed_while_mapped() {
     let committed = frames(&log, 1, 5, 1 << 20);
     let seal = || store.run_seal(store.begin_seal().unwrap());
     let rejected = seal();
-    assert!(matches!(rejected, Err(Error::InUse { .. })), "{rejected:?}");
+    std::assert_matches!(rejected, Err(Error::InUse { .. }));
     for (n, (header, payload)) in held.iter().enumerate() {
         assert_eq!((header.term, header.index), (1, 6 + n as u64));
         assert!(payload.iter().all(|&byte| byte == 5 + n as u8));

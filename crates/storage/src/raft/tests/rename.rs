@@ -100,10 +100,7 @@ fn has_all(log: &Arc<RaftLog>) {
     assert_eq!(offsets, 9);
     let again = batch(&["tail"], 9, Some(stamp(0)));
     let known = log.check_producer(again.header());
-    assert!(
-        matches!(known, SequenceCheck::Duplicate { .. }),
-        "{known:?}"
-    );
+    std::assert_matches!(known, SequenceCheck::Duplicate { .. });
 }
 
 #[test]
@@ -237,13 +234,13 @@ fn renaming_a_busy_or_missing_log_is_rejected() {
     let disk = FaultDisk::new(5);
     let store = written(&disk);
     let rejected = store.rename_replica(ReplicaId(77), NEW);
-    assert!(matches!(rejected, Err(Error::Refused(_))), "{rejected:?}");
+    std::assert_matches!(rejected, Err(Error::Refused(_)));
     let rejected = store.rename_replica(OLD, OLD);
-    assert!(matches!(rejected, Err(Error::Refused(_))), "{rejected:?}");
+    std::assert_matches!(rejected, Err(Error::Refused(_)));
     let log = store.log(OLD).unwrap();
     log.append(7, EntryKind::Noop, Bytes::new(), 1).unwrap();
     let busy = store.rename_replica(OLD, NEW);
-    assert!(matches!(busy, Err(Error::InUse { .. })), "{busy:?}");
+    std::assert_matches!(busy, Err(Error::InUse { .. }));
     run_pending_work(&store);
     store.rename_replica(OLD, NEW).unwrap();
 }

@@ -148,10 +148,7 @@ fn deleted_sealed_segment_is_restored_from_a_peer() {
         disk.delete_outside(&segments(&disk)[0]).unwrap();
 
         let read = log.records().read_blocking(&mut cursor, 4000);
-        assert!(
-            matches!(read, Err(Error::Damaged { to: 31, .. })),
-            "{read:?}"
-        );
+        std::assert_matches!(read, Err(Error::Damaged { to: 31, .. }));
         store.check_directory();
         assert_eq!(store.poisoned(), None);
         assert_eq!(log.segments().quarantined().pop(), Some(0..31));

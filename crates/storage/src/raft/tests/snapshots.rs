@@ -410,7 +410,7 @@ fn invalid_manifest_is_rejected() {
     let mut install = Install::begin(&log, other).unwrap();
     let last = good.segments.len() - 1;
     let outcome = install.write(last, FIRST_FRAME, &all_bytes(&snapshot, last));
-    assert!(matches!(outcome, Err(Error::Corrupt { .. })), "{outcome:?}");
+    std::assert_matches!(outcome, Err(Error::Corrupt { .. }));
 }
 
 #[test]
@@ -538,10 +538,7 @@ fn pinned_bytes_are_limited() {
     }
     assert!(log.first_index() > 1);
     let outcome = held[0].read(0, FIRST_FRAME, 10);
-    assert!(
-        matches!(outcome, Err(Error::Released { .. })),
-        "{outcome:?}"
-    );
+    std::assert_matches!(outcome, Err(Error::Released { .. }));
     assert!(Snapshot::take(&log, index).unwrap().is_some());
 }
 

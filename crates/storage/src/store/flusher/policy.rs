@@ -26,7 +26,7 @@ const GAIN_TO_START: f64 = 1.1;
 const GAIN_TO_CONTINUE: f64 = 0.95;
 /// The time between two comparisons.
 const HOLD_MIN: Duration = Duration::from_secs(15);
-const HOLD_MAX: Duration = Duration::from_secs(120);
+const HOLD_MAX: Duration = Duration::from_mins(2);
 
 /// A finished group commit.
 #[derive(Clone, Copy, Debug)]

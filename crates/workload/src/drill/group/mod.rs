@@ -38,7 +38,7 @@ use crate::observer::Observer;
 /// A partition that was not reassigned counts as stalled if it lags by more than this.
 const STALL_THRESHOLD: Duration = Duration::from_millis(500);
 /// Timeout for the group to resume consuming all partitions.
-const STABLE_TIMEOUT: Duration = Duration::from_secs(120);
+const STABLE_TIMEOUT: Duration = Duration::from_mins(2);
 /// Interval between checks of consumer progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Interval between polls of the group state.

@@ -209,7 +209,7 @@ async fn lose_tables(start: i64, headers: &[usize]) {
         };
         let fetched = cluster.at(hit).consumer().fetch_once(request).await;
         let first = fetched.map(|response| response.into_inner().records[0].offset);
-        assert_eq!(first.ok(), Some(offset).filter(|_| offset >= start));
+        assert_eq!(first.ok(), (offset >= start).then_some(offset));
     }
 }
 

@@ -137,10 +137,7 @@ async fn a_stuck_handler_pauses_only_its_partition_and_is_cancelled_at_the_deadl
     assert!((100..140).contains(&started), "{started}");
     let began = elapsed();
     let error = member.stop().await.unwrap_err();
-    assert!(
-        matches!(error, Error::HandlersUnfinished { count: 1, .. }),
-        "{error}"
-    );
+    std::assert_matches!(error, Error::HandlersUnfinished { count: 1, .. });
     assert_eq!((elapsed() - began).as_secs(), 2);
     assert_eq!(committed(&client).await, [3, 1_000]);
 }
@@ -229,16 +226,13 @@ async fn the_last_failure_ends_the_call_and_the_observer_sees_each_step() {
     options.group.fetch = ConsumerOptions::default().observer(events.clone());
     let member = Member::start(&client, options, fails_at_three);
     let error = member.result.await.unwrap().unwrap_err();
-    assert!(
-        matches!(
-            error,
-            Error::HandlerFailed {
-                offset: 3,
-                attempts: 4,
-                ..
-            }
-        ),
-        "{error}"
+    std::assert_matches!(
+        error,
+        Error::HandlerFailed {
+            offset: 3,
+            attempts: 4,
+            ..
+        }
     );
     assert_eq!(committed(&client).await, [3, 10]);
     for (expected, count) in [
@@ -273,10 +267,7 @@ async fn a_record_is_not_skipped_if_its_dead_letter_cannot_be_written() {
         run(options(), "dead").await.reason(),
         Some(Reason::UnknownTopic)
     );
-    assert!(matches!(
-        run(options(), "t").await,
-        Error::InvalidOption { .. }
-    ));
+    std::assert_matches!(run(options(), "t").await, Error::InvalidOption { .. });
     assert!(committed(&client).await.is_empty());
     let dead = NewTopic::new("dead", 1).config("cleanup.policy", "compact");
     client.admin().create_topic(dead).await.unwrap();
@@ -296,10 +287,7 @@ async fn a_record_is_not_skipped_if_its_dead_letter_cannot_be_written() {
             .unwrap();
     }
     let error = run(GroupOptions::new("g").topics(["keyless"]).into(), "dead").await;
-    assert!(
-        matches!(error, Error::DeadLetterFailed { offset: 3, .. }),
-        "{error}"
-    );
+    std::assert_matches!(error, Error::DeadLetterFailed { offset: 3, .. });
     assert_eq!(committed(&client).await, [3]);
     let error = run(
         GroupOptions::new("h")
@@ -308,7 +296,7 @@ async fn a_record_is_not_skipped_if_its_dead_letter_cannot_be_written() {
         "dead",
     )
     .await;
-    assert!(matches!(error, Error::InvalidOption { .. }), "{error}");
+    std::assert_matches!(error, Error::InvalidOption { .. });
 }
 
 #[apply(scenario!)]

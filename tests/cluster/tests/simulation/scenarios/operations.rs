@@ -294,10 +294,7 @@ async fn a_broker_that_missed_its_removal_does_not_return() {
 /// Startup waits only briefly for the peers. If they respond later, the broker stops then.
 async fn assert_stays_removed(member: &mut Member, id: i32) {
     if let Err(rejected) = member.start().await {
-        assert!(
-            matches!(rejected, timberline_broker::Error::Removed { broker } if broker == id),
-            "{rejected}"
-        );
+        std::assert_matches!(rejected, timberline_broker::Error::Removed { broker } if broker == id);
         return;
     }
     let message = until("it gives up by itself", async || member.broker().given_up()).await;

@@ -17,7 +17,7 @@ use uuid::Uuid;
 use super::history::History;
 
 /// The time within which anything must succeed, including the time with faults.
-pub(super) const PROGRESS_TIMEOUT: Duration = Duration::from_secs(240);
+pub(super) const PROGRESS_TIMEOUT: Duration = Duration::from_mins(4);
 
 /// A feature of the product, or a kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

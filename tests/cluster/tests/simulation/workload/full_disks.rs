@@ -15,7 +15,7 @@ use super::history::{History, offset, read};
 use super::retention::trim;
 
 /// Shorter than the timeout of the applications, which wait for the same space.
-const TRIM_TIMEOUT: Duration = Duration::from_secs(120);
+const TRIM_TIMEOUT: Duration = Duration::from_mins(2);
 /// For a trim that may be unable to free enough.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 const FILLER_BYTES: usize = 250_000;

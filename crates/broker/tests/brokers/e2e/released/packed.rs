@@ -122,7 +122,7 @@ pub(super) fn unpack(packed: &[u8], dir: &Path) {
             true => Default::default(),
             false => before(head),
         };
-        for entry in entries.chunks_exact(21) {
+        for entry in entries.as_chunks::<21>().0 {
             let len = u32::from_le_bytes(number(entry, 1));
             let (payload, after) = payloads.split_at(len as usize);
             payloads = after;

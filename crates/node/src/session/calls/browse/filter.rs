@@ -126,7 +126,7 @@ fn escape(text: &[u8]) -> Option<(char, usize)> {
     if let Some(at) = memchr(*text.get(1)?, br#""\/bfnrt"#) {
         return Some((b"\"\\/\x08\x0c\n\r\t"[at].into(), 2));
     }
-    let units = text.chunks_exact(6).map_while(|unit| {
+    let units = text.as_chunks::<6>().0.iter().map_while(|unit| {
         u16::from_str_radix(str::from_utf8(unit.strip_prefix(b"\\u")?).ok()?, 16).ok()
     });
     let character = char::decode_utf16(units).next()?.ok()?;

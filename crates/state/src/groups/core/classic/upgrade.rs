@@ -48,10 +48,8 @@ impl Group {
         }
         let instance = join.instance.as_ref();
         let replaces = instance.is_some_and(|instance| classic.instances.contains_key(instance));
-        match classic.members.len() < context.settings.members_max + usize::from(replaces) {
-            true => Ok(()),
-            false => Err(member_limit_error(context.settings)),
-        }
+        (classic.members.len() < context.settings.members_max + usize::from(replaces))
+            .ok_or_else(|| member_limit_error(context.settings))
     }
 
     /// Converts any classic members to members that use server-side assignment.

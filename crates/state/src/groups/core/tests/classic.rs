@@ -216,10 +216,7 @@ fn oversized_assignment_is_rejected() {
         world.reply(call)
     };
     let rejected = share(GENERATION_BYTES_MAX);
-    assert!(
-        matches!(rejected, Some(Err(Error::Full { .. }))),
-        "{rejected:?}"
-    );
+    std::assert_matches!(rejected, Some(Err(Error::Full { .. })));
     assert_eq!(
         assignment(share(GENERATION_BYTES_MAX - 1)).len(),
         GENERATION_BYTES_MAX - 1

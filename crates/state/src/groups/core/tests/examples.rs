@@ -372,10 +372,7 @@ fn invalid_joins_are_rejected_and_leave_no_state() {
     });
     world.settings = full;
     world.fail_over();
-    assert!(matches!(
-        reject(&mut world, &|_| ()),
-        Error::Full { limit: 1, .. }
-    ));
+    std::assert_matches!(reject(&mut world, &|_| ()), Error::Full { limit: 1, .. });
 }
 
 #[test]

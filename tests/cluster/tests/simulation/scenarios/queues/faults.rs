@@ -39,7 +39,7 @@ async fn key_order_and_retry_times_survive_failover() {
     let worker = site.worker().await;
     next(&worker)
         .await
-        .retry_in(Duration::from_secs(3_600))
+        .retry_in(Duration::from_hours(1))
         .await
         .unwrap();
     next(&worker)
