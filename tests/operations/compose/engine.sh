@@ -78,19 +78,12 @@ echo "engine: $($docker version --format '{{.Server.Version}}'), storage $($dock
 
 # ── Images ──
 mkdir -p "$work/context/data"
-# add_libraries PROGRAM DIR: what it is linked with, where it looks for it.
-add_libraries() {
-    local library
-    for library in $(ldd "$1" | grep -o '/[^ ]*'); do
-        mkdir -p "$2$(dirname "$library")" && cp -L "$library" "$2$library"
-    done
-}
 build() { DOCKER_BUILDKIT=0 $docker build -q -t "$1" -f "$2" "$3" >/dev/null; }
 
 cp /etc/ssl/certs/ca-certificates.crt "$work/context" || unable "there are no CA certificates"
 strip -o "$work/context/timberline" "$BINARY"
 if readelf -l "$BINARY" | grep -q INTERP; then
-    add_libraries "$BINARY" "$work/context/libraries"
+    bash tests/common/copy-libraries "$BINARY" "$work/context/libraries"
     sed 's,^COPY timberline .*,&\nCOPY libraries /,' deploy/docker/Dockerfile.binary >"$work/Dockerfile"
     build timberline:test "$work/Dockerfile" "$work/context"
     echo "image: made of a binary that is not static, so its size is not looked at"
@@ -108,7 +101,7 @@ build_kafka_image() {
     mkdir -p "$work/base/bin" "$work/base/usr/bin" "$work/base/usr/local/bin"
     cp "$busybox" "$work/base/bin"
     cp "$BASH" "$work/base/usr/local/bin/bash"
-    for program in "$busybox" "$BASH"; do add_libraries "$program" "$work/base"; done
+    for program in "$busybox" "$BASH"; do bash tests/common/copy-libraries "$program" "$work/base"; done
     [ ! -d "$work/context/libraries" ] || cp -r "$work/context/libraries/." "$work/base"
     for program in $("$busybox" --list); do ln -s busybox "$work/base/bin/$program" 2>/dev/null || true; done
     ln -s /bin/env "$work/base/usr/bin/env"

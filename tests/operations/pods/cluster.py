@@ -8,7 +8,6 @@ import hashlib
 import json
 import os
 import platform
-import re
 import secrets
 import shutil
 import signal
@@ -83,9 +82,7 @@ def write_image(home, name, binary, config):
         for directory in (root / "data", archive):
             directory.mkdir(parents=True)
         subprocess.run(["strip", "-o", root / Path(config["Entrypoint"][0]).name, binary], check=True)
-        libraries = subprocess.run(["ldd", binary], capture_output=True, text=True, check=False).stdout
-        for library in re.findall(r"/\S+", libraries):
-            subprocess.run(["install", "-D", library, f"{root}{library}"], check=True)
+        subprocess.run(["bash", Path(__file__).parents[2] / "common/copy-libraries", binary, root], check=True)
         subprocess.run(["tar", "-C", root, "-cf", archive / "layer.tar", "."], check=True)
         digest = hashlib.sha256((archive / "layer.tar").read_bytes()).hexdigest()
         architecture = {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()]
