@@ -101,7 +101,7 @@ services:
     volumes: ["data3:/data"]
 
   prometheus:
-    image: ${PROMETHEUS_IMAGE:-prom/prometheus:v2.55.1}
+    image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.17.0}
     command:
       - --config.file=/etc/prometheus/prometheus.yml
       - --storage.tsdb.path=/prometheus
@@ -115,7 +115,7 @@ services:
       - prometheus:/prometheus
 
   grafana:
-    image: ${GRAFANA_IMAGE:-grafana/grafana:11.3.0}
+    image: ${GRAFANA_IMAGE:-grafana/grafana:13.2.3}
     profiles: [grafana]
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"

@@ -4,7 +4,7 @@
 #
 # It holds one static binary, CA certificates and an empty directory for the data. Dockerfile.binary builds the same image
 # from an existing binary.
-ARG RUST_IMAGE=rust:1-bookworm
+ARG RUST_IMAGE=rust:1.100
 FROM ${RUST_IMAGE} AS build
 WORKDIR /source
 COPY . .

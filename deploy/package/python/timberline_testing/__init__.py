@@ -1,7 +1,5 @@
 """Starts temporary Timberline brokers for tests."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -10,7 +8,7 @@ import sys
 import threading
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 __all__ = ["BINARY", "Broker", "BrokerError", "start_broker"]
 
@@ -62,7 +60,7 @@ class Broker:
         with self._process:
             self._process.terminate()
 
-    def __enter__(self) -> Broker:  # noqa: PYI034 (typing.Self needs Python 3.11)
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
