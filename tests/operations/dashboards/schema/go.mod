@@ -1,5 +1,5 @@
 module timberline/tests/operations/dashboards/schema
 
-go 1.24.0
+go 1.27
 
 require github.com/grafana/grafana-foundation-sdk/go v0.0.22

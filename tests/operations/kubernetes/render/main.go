@@ -8,16 +8,20 @@
 package main
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"os"
-	"sort"
+	"slices"
 	"strings"
 
-	"helm.sh/helm/v3/pkg/chart/loader"
-	"helm.sh/helm/v3/pkg/chartutil"
-	"helm.sh/helm/v3/pkg/engine"
-	"helm.sh/helm/v3/pkg/strvals"
+	"helm.sh/helm/v4/pkg/chart/common"
+	"helm.sh/helm/v4/pkg/chart/common/util"
+	"helm.sh/helm/v4/pkg/chart/v2/loader"
+	chartutil "helm.sh/helm/v4/pkg/chart/v2/util"
+	"helm.sh/helm/v4/pkg/engine"
+	"helm.sh/helm/v4/pkg/strvals"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/runtime/schema"
@@ -53,7 +57,7 @@ func render(release, path, namespace, kube string, sets []string) error {
 	if err := chart.Validate(); err != nil {
 		return err
 	}
-	version, err := chartutil.ParseKubeVersion(kube)
+	version, err := common.ParseKubeVersion(kube)
 	if err != nil {
 		return err
 	}
@@ -66,11 +70,11 @@ func render(release, path, namespace, kube string, sets []string) error {
 			return fmt.Errorf("%s: %w", set, err)
 		}
 	}
-	capabilities := *chartutil.DefaultCapabilities
+	capabilities := *common.DefaultCapabilities
 	capabilities.KubeVersion = *version
-	options := chartutil.ReleaseOptions{Name: release, Namespace: namespace, Revision: 1, IsInstall: true}
+	options := common.ReleaseOptions{Name: release, Namespace: namespace, Revision: 1, IsInstall: true}
 	// Checks the values against the schema, too.
-	given, err := chartutil.ToRenderValues(chart, values, options, &capabilities)
+	given, err := util.ToRenderValues(chart, values, options, &capabilities)
 	if err != nil {
 		return err
 	}
@@ -82,17 +86,12 @@ func render(release, path, namespace, kube string, sets []string) error {
 		}
 		files, err = engine.RenderWithClientProvider(chart, given, provider)
 	} else {
-		files, err = engine.Engine{Strict: true}.Render(chart, given)
+		files, err = engine.Engine{Strict: true}.RenderWithContext(context.Background(), chart, given)
 	}
 	if err != nil {
 		return err
 	}
-	names := make([]string, 0, len(files))
-	for name := range files {
-		names = append(names, name)
-	}
-	sort.Strings(names)
-	for _, name := range names {
+	for _, name := range slices.Sorted(maps.Keys(files)) {
 		if strings.HasSuffix(name, ".yaml") && strings.TrimSpace(files[name]) != "" {
 			fmt.Printf("---\n# Source: %s\n%s\n", name, files[name])
 		} else if strings.HasSuffix(name, "NOTES.txt") && strings.TrimSpace(files[name]) == "" {
