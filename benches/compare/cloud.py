@@ -28,7 +28,7 @@ def create_volumes(stack: ExitStack, work: Path, count: int, busy_s: int) -> lis
     """Each volume has room for `busy_s` at its full speed."""
     os.environ["VOLUME_PROGRAM"] = str(work / "volume")
     flags = output("pkg-config", "fuse3", "--cflags", "--libs").split()
-    output("cc", "-O2", ROOT / "tests/common/volume.c", *flags, "-lm", "-o", work / "volume")
+    output("cc", "-std=gnu23", "-O2", ROOT / "tests/common/volume.c", *flags, "-lm", "-o", work / "volume")
     gib = 2 + ceil(busy_s * BYTES_PER_S / 2**30)
     volumes = [Volume(stack, work / f"volume-{number}", gib, BYTES_PER_S, IOPS) for number in range(count)]
     for volume in volumes:

@@ -15,29 +15,25 @@ need_jars() {
     ! cmp -s "$pom" "$home/installed" || return 0
     command -v mvn >/dev/null || missing "no Maven"
     rm -rf "$home"
-    said=$(mvn -q -B -f "$pom" -P "$2" dependency:copy-dependencies "-DoutputDirectory=$home" 2>&1) ||
+    said=$(mvn -q -B -f "$pom" -P "$2" validate dependency:copy-dependencies "-DoutputDirectory=$home" 2>&1) ||
         missing "no jars of $2: $(grep -m 1 ERROR <<<"$said" | cut -c 1-300)"
     cp "$pom" "$home/installed"
 }
 
+# need_wheels [--older] DIRECTORY PIP_ARGUMENT…: see tests/common/venv.
+need_wheels() {
+    local output
+    output=$(bash tests/common/venv "$@" 2>&1) || missing "no Python packages: $(tail -n 1 <<<"$output")"
+}
+
 # Sets PYTHON to an interpreter that has a Kafka client.
 need_python_client() {
-    local client=confluent-kafka==2.16.2 home=$TARGET/tier/python output
-    export PYTHON=$home/bin/python
-    ! grep -qsx "$client" "$home/installed" || return 0
-    output=$(python3 -m venv "$home" 2>&1 && "$home/bin/pip" install -q --disable-pip-version-check --only-binary :all: "$client" 2>&1) ||
-        missing "no Kafka client for Python: $(tail -n 1 <<<"$output")"
-    echo "$client" >"$home/installed"
+    export PYTHON=$TARGET/tier/python/bin/python
+    need_wheels "$TARGET/tier/python" confluent-kafka==2.17.0
 }
 
 # need_requirements DIRECTORY: installs the test's requirements.txt in a virtual environment.
-need_requirements() {
-    local output
-    ! cmp -s "$HERE/requirements.txt" "$1/installed" || return 0
-    output=$(python3 -m venv "$1" 2>&1 && "$1/bin/pip" install -q --disable-pip-version-check --only-binary :all: -r "$HERE/requirements.txt" 2>&1) ||
-        missing "no Python packages: $(tail -n 1 <<<"$output")"
-    cp "$HERE/requirements.txt" "$1/installed"
-}
+need_requirements() { need_wheels "$1" -r "$HERE/requirements.txt"; }
 
 # need_conda DIRECTORY PACKAGE…: installs programs from conda-forge in DIRECTORY/bin.
 need_conda() {

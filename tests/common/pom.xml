@@ -1,13 +1,24 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
+  <parent>
+    <groupId>timberline.tests</groupId>
+    <artifactId>toolchain</artifactId>
+    <version>1</version>
+    <relativePath>toolchain.xml</relativePath>
+  </parent>
   <groupId>timberline.tests</groupId>
   <artifactId>common</artifactId>
   <version>1</version>
   <packaging>pom</packaging>
   <properties>
-    <hadoop.version>3.4.2</hadoop.version>
-    <slf4j.version>1.7.36</slf4j.version>
+    <hadoop.version>3.5.0</hadoop.version>
+    <slf4j.version>2.0.20</slf4j.version>
   </properties>
+  <dependencyManagement>
+    <dependencies>
+      <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-api</artifactId><version>${slf4j.version}</version></dependency>
+    </dependencies>
+  </dependencyManagement>
   <profiles>
     <profile>
       <id>hdfs</id>

@@ -11,7 +11,7 @@ need_s3() {
 }
 need_hdfs() { need_jars common hdfs; }
 need_azure() {
-    local package=azurite@3.35.0 home=$TARGET/common/azurite tool output
+    local package=azurite@3.38.0 home=$TARGET/common/azurite tool output
     for tool in node npm; do command -v $tool >/dev/null || missing "no $tool"; done
     ! grep -qsx "$package" "$home/installed" || return 0
     rm -rf "$home"

@@ -57,7 +57,7 @@ need_program() {
     need_jars integrations/engines "$1"
     [ "$HERE/$2" -nt "$home/program.jar" ] || return 0
     rm -rf "$home/program.jar" "$home/classes"
-    javac -proc:none -cp "$home/*" -d "$home/classes" "$HERE/$2"
+    javac --release 25 -proc:none -cp "$home/*" -d "$home/classes" "$HERE/$2"
     jar -cf "$home/program.jar" -C "$home/classes" .
 }
 

@@ -1,22 +1,33 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
+  <parent>
+    <groupId>timberline.tests</groupId>
+    <artifactId>toolchain</artifactId>
+    <version>1</version>
+    <relativePath>../../common/toolchain.xml</relativePath>
+  </parent>
   <groupId>timberline.tests</groupId>
   <artifactId>engines</artifactId>
   <version>1</version>
   <packaging>pom</packaging>
   <properties>
-    <aws.version>2.59.7</aws.version>
-    <debezium.version>3.6.0.Final</debezium.version>
-    <flink.version>2.2.0</flink.version>
+    <aws.version>2.61.10</aws.version>
+    <debezium.version>3.7.1.Final</debezium.version>
+    <flink.version>2.3.0</flink.version>
     <flink.kafka.version>5.0.0-2.2</flink.kafka.version>
     <hadoop.version>3.5.0</hadoop.version>
-    <hibernate.version>7.2.19.Final</hibernate.version>
+    <hibernate.version>7.4.17.Final</hibernate.version>
     <iceberg.version>1.12.0</iceberg.version>
     <junit.version>1.11.4</junit.version>
-    <kafka.version>4.3.1</kafka.version>
-    <slf4j.version>1.7.36</slf4j.version>
+    <kafka.version>4.4.0</kafka.version>
+    <slf4j.version>2.0.20</slf4j.version>
     <spark.version>4.3.0</spark.version>
   </properties>
+  <dependencyManagement>
+    <dependencies>
+      <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-api</artifactId><version>${slf4j.version}</version></dependency>
+    </dependencies>
+  </dependencyManagement>
   <profiles>
     <profile>
       <id>flink</id>
@@ -303,7 +314,7 @@
         <dependency>
           <groupId>org.xerial</groupId>
           <artifactId>sqlite-jdbc</artifactId>
-          <version>3.50.3.0</version>
+          <version>3.54.1.0</version>
         </dependency>
       </dependencies>
     </profile>

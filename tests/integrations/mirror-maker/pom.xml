@@ -1,13 +1,25 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <!-- Apache Kafka's broker, MirrorMaker 2 and command-line tools. -->
   <modelVersion>4.0.0</modelVersion>
+  <parent>
+    <groupId>timberline.tests</groupId>
+    <artifactId>toolchain</artifactId>
+    <version>1</version>
+    <relativePath>../../common/toolchain.xml</relativePath>
+  </parent>
   <groupId>timberline</groupId>
   <artifactId>tests-mirror-maker</artifactId>
   <version>1</version>
   <packaging>pom</packaging>
   <properties>
-    <kafka.version>4.3.1</kafka.version>
+    <kafka.version>4.4.0</kafka.version>
+    <slf4j.version>2.0.20</slf4j.version>
   </properties>
+  <dependencyManagement>
+    <dependencies>
+      <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-api</artifactId><version>${slf4j.version}</version></dependency>
+    </dependencies>
+  </dependencyManagement>
   <profiles>
     <profile>
       <id>kafka</id>
@@ -30,7 +42,7 @@
         <dependency>
           <groupId>org.slf4j</groupId>
           <artifactId>slf4j-simple</artifactId>
-          <version>1.7.36</version>
+          <version>${slf4j.version}</version>
         </dependency>
       </dependencies>
     </profile>

@@ -1,15 +1,26 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <!-- A real Kafka: its broker, its own commands, and ZooKeeper where it needs one. -->
   <modelVersion>4.0.0</modelVersion>
+  <parent>
+    <groupId>timberline.tests</groupId>
+    <artifactId>toolchain</artifactId>
+    <version>1</version>
+    <relativePath>../../common/toolchain.xml</relativePath>
+  </parent>
   <groupId>timberline</groupId>
   <artifactId>tests-mirror</artifactId>
   <version>1</version>
   <packaging>pom</packaging>
   <properties>
-    <kafka.version>4.3.1</kafka.version>
+    <kafka.version>4.4.0</kafka.version>
     <scala.version>2.13</scala.version>
-    <slf4j.version>1.7.36</slf4j.version>
+    <slf4j.version>2.0.20</slf4j.version>
   </properties>
+  <dependencyManagement>
+    <dependencies>
+      <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-api</artifactId><version>${slf4j.version}</version></dependency>
+    </dependencies>
+  </dependencyManagement>
   <dependencies>
     <dependency>
       <groupId>org.apache.kafka</groupId>

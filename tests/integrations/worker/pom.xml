@@ -1,17 +1,29 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
+  <parent>
+    <groupId>timberline.tests</groupId>
+    <artifactId>toolchain</artifactId>
+    <version>1</version>
+    <relativePath>../../common/toolchain.xml</relativePath>
+  </parent>
   <groupId>timberline.tests</groupId>
   <artifactId>worker</artifactId>
   <version>1</version>
   <packaging>pom</packaging>
   <properties>
-    <flink.version>2.2.1</flink.version>
+    <flink.version>2.3.0</flink.version>
+    <slf4j.version>2.0.20</slf4j.version>
   </properties>
+  <dependencyManagement>
+    <dependencies>
+      <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-api</artifactId><version>${slf4j.version}</version></dependency>
+    </dependencies>
+  </dependencyManagement>
   <dependencies>
     <dependency>
       <groupId>org.slf4j</groupId>
       <artifactId>slf4j-simple</artifactId>
-      <version>1.7.36</version>
+      <version>${slf4j.version}</version>
     </dependency>
   </dependencies>
   <profiles>

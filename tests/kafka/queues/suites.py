@@ -38,7 +38,7 @@ def librdkafka(queue: Queue, test: str) -> None:
     configuration.write_text(f"bootstrap.servers={queue.cluster.bootstrap}\n")
     variables = {"TESTS": test, "RDKAFKA_TEST_CONF": str(configuration), "LD_LIBRARY_PATH": f"{home}/src:{home}/src-cpp"}
     # The equivalent option -V makes the runner abort when it exits.
-    variables["TEST_KAFKA_VERSION"] = "4.3.1"
+    variables["TEST_KAFKA_VERSION"] = "4.4.0"
     # -L omits the tests that use the mock broker.
     output, log = execute(queue, [str(home / "tests/test-runner"), "-L"], variables, r"### Test .*\n.*")
     check(re.search(rf"= Test {test}\w+ PASSED =", output), f"the test was skipped; see {log}")

@@ -1,5 +1,11 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
+  <parent>
+    <groupId>timberline.tests</groupId>
+    <artifactId>toolchain</artifactId>
+    <version>1</version>
+    <relativePath>../../common/toolchain.xml</relativePath>
+  </parent>
   <groupId>timberline</groupId>
   <artifactId>containers</artifactId>
   <version>0</version>

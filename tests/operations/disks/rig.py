@@ -56,7 +56,7 @@ class Rig:
         self.processes, self.mounted, self.environment = {}, set(), {name: value for name, value in os.environ.items() if not name.startswith("TIMBERLINE")}
         self.kafka = ",".join(self.address(i, 4) for i in self.ids)
         program = f"{self.dir}/disk"
-        sh(f"gcc -O2 -pthread -o {program} {HERE}/disk.c")
+        sh(f"gcc -std=gnu23 -O2 -pthread -o {program} {HERE}/disk.c")
         os.mkdir(f"{self.dir}/disks")
         self.server = subprocess.Popen([program, f"{self.dir}/disks"])
         if not until(lambda: os.path.exists(f"{self.dir}/disks/ctl"), 10):

@@ -18,13 +18,7 @@ needs() {
     need_jars integrations/engines debezium-jdbc
 }
 
-need_pyiceberg() {
-    local wanted='pyiceberg[pyarrow,sql-sqlite]==0.10.0' home=$HOMES/pyiceberg output
-    ! grep -qsxF "$wanted" "$home/installed" || return 0
-    output=$(python3 -m venv "$home" 2>&1 && "$home/bin/pip" install -q --disable-pip-version-check --only-binary :all: "$wanted" 2>&1) ||
-        missing "no PyIceberg: $(tail -n 1 <<<"$output")"
-    echo "$wanted" >"$home/installed"
-}
+need_pyiceberg() { need_wheels --older "$HOMES/pyiceberg" 'pyiceberg[pyarrow,sql-sqlite]==0.12.0'; }
 # The numbers in the Iceberg table, once it exists.
 table() {
     "$HOMES/pyiceberg/bin/python" -c 'import sys
