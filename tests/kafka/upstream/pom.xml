@@ -10,7 +10,8 @@
   <groupId>timberline.tests</groupId>
   <artifactId>kafka-own-tests</artifactId>
   <version>1</version>
-  <properties><kafka>4.4.0</kafka><log4j>2.26.1</log4j></properties>
+  <!-- The jars of the integration tests are available only for this version of Kafka. -->
+  <properties><kafka>4.3.1</kafka><log4j>2.26.1</log4j></properties>
   <dependencyManagement>
     <dependencies>
       <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-api</artifactId><version>2.0.20</version></dependency>
@@ -38,9 +39,9 @@
     <dependency><groupId>org.apache.kafka</groupId><artifactId>connect-runtime</artifactId><version>${kafka}</version><classifier>test</classifier></dependency>
     <dependency><groupId>org.junit.jupiter</groupId><artifactId>junit-jupiter</artifactId><version>6.1.3</version></dependency>
     <dependency><groupId>org.junit.platform</groupId><artifactId>junit-platform-launcher</artifactId><version>6.1.3</version></dependency>
-    <!-- The tests of SASL refer to a Kerberos server, although none of those listed starts it. -->
+    <!-- The tests of SASL refer to a Kerberos server, although none of those listed starts it. They are compiled against this version. -->
     <dependency>
-      <groupId>org.apache.directory.server</groupId><artifactId>apacheds-protocol-kerberos</artifactId><version>2.0.0.AM26</version>
+      <groupId>org.apache.directory.server</groupId><artifactId>apacheds-protocol-kerberos</artifactId><version>2.0.0-M24</version>
       <exclusions><exclusion><groupId>org.bouncycastle</groupId><artifactId>*</artifactId></exclusion></exclusions>
     </dependency>
     <dependency><groupId>org.bouncycastle</groupId><artifactId>bcpkix-jdk18on</artifactId><version>1.87</version></dependency>
