@@ -13,11 +13,13 @@
   <properties>
     <aws.version>2.61.10</aws.version>
     <debezium.version>3.7.1.Final</debezium.version>
-    <flink.version>2.3.0</flink.version>
+    <!-- The Kafka connector has no release for Flink 2.3. -->
+    <flink.version>2.2.1</flink.version>
     <flink.kafka.version>5.0.0-2.2</flink.kafka.version>
     <hadoop.version>3.5.0</hadoop.version>
     <hibernate.version>7.4.17.Final</hibernate.version>
     <iceberg.version>1.12.0</iceberg.version>
+    <!-- Matches the JUnit that Flink's test utilities bring. -->
     <junit.version>1.11.4</junit.version>
     <kafka.version>4.4.0</kafka.version>
     <slf4j.version>2.0.20</slf4j.version>

@@ -11,7 +11,8 @@
   <version>1</version>
   <packaging>pom</packaging>
   <properties>
-    <flink.version>2.3.0</flink.version>
+    <!-- The Kafka connector has no release for Flink 2.3. -->
+    <flink.version>2.2.1</flink.version>
     <slf4j.version>2.0.20</slf4j.version>
   </properties>
   <dependencyManagement>
