@@ -7,7 +7,7 @@ import os
 import struct
 
 BLOCK = 4096
-FS_IOC_FIEMAP, PROCESS_MADVISE, MADV_PAGEOUT = 0xC020660B, 440, 21
+FS_IOC_FIEMAP, PIDFD_OPEN, PROCESS_MADVISE, MADV_PAGEOUT = 0xC020660B, 434, 440, 21
 
 
 def segments(directory):
@@ -17,7 +17,9 @@ def segments(directory):
 def evict(pid, directory):
     """Drops the segments from the page cache, as memory pressure would."""
     os.sync()
-    process = os.pidfd_open(pid)
+    # A Python that was built for older kernels lacks os.pidfd_open.
+    process = ctypes.CDLL(None).syscall(PIDFD_OPEN, pid, 0)
+    assert process >= 0, f"cannot open the process {pid}"
     with open(f"/proc/{pid}/maps") as maps:
         for line in [line for line in maps if line.rstrip().endswith(".seg")]:
             start, end = (int(address, 16) for address in line.split()[0].split("-"))
