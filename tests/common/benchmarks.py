@@ -2,9 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterable, Mapping
-from typing import NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import NamedTuple
 
 
 class Row(NamedTuple):
@@ -14,7 +12,7 @@ class Row(NamedTuple):
     is_met: bool
 
 
-def alternate(rounds: int, samplers: Mapping[str, Callable[[], T]]) -> list[list[T]]:
+def alternate[T](rounds: int, samplers: Mapping[str, Callable[[], T]]) -> list[list[T]]:
     """Discards one sample of each sampler, then samples in the order a b b a, `rounds` times."""
     for sampler in samplers.values():
         sampler()

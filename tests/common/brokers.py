@@ -28,7 +28,7 @@ FETCH_BYTES, FETCH_WAIT_MS = 1 << 20, 500
 # With the default, a busy machine causes elections. Benchmarks and tests of failover omit this.
 STABLE_LEADERS = {"cluster.election_timeout": "1s"}
 
-OPEN_CLUSTERS: set["Cluster"] = set()
+OPEN_CLUSTERS: set[Cluster] = set()
 
 
 class Fetched(NamedTuple):

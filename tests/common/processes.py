@@ -7,7 +7,6 @@ import time
 import urllib.request
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from tests.common.ports import reserve
 
@@ -15,8 +14,6 @@ ROOT = Path(__file__).resolve().parents[2]
 TIMEOUT_S = 120
 # A long suite starts more clusters than there are blocks of ports.
 RESERVATIONS_MAX = 20
-
-T = TypeVar("T")
 
 _reservations: list[socket.socket] = []
 
@@ -30,7 +27,7 @@ def check(condition: object, message: str) -> None:
         raise Failure(message)
 
 
-def wait_for(goal: str, poll: Callable[[], T | None], timeout_s: float = TIMEOUT_S, interval_s: float = 0.2) -> T:
+def wait_for[T](goal: str, poll: Callable[[], T | None], timeout_s: float = TIMEOUT_S, interval_s: float = 0.2) -> T:
     """Returns the first true result of `poll`. Connection errors are retried."""
     deadline, last_error = time.monotonic() + timeout_s, ""
     while time.monotonic() < deadline:

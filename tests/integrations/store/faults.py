@@ -18,7 +18,7 @@ class Call(NamedTuple):
     keys: list[str]
 
     @staticmethod
-    def of(request: Request) -> "Call":
+    def of(request: Request) -> Call:
         key = request.path[1:].partition("/")[2]
         if request.method == "POST" and "delete" in request.query:
             return Call("delete", [element.text or "" for element in ElementTree.fromstring(request.body).iterfind(".//{*}Key")])

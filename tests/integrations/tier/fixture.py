@@ -6,7 +6,7 @@ import os
 import tarfile
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from clients import Reader, Writer
 
@@ -24,8 +24,6 @@ BROKER_SETTINGS = {"log.housekeeping_interval": "200ms", "storage.journal_bytes"
 TIER_SETTINGS = {"tier.delete_delay": "2s", "tier.cache": "256MiB", "backup.enable": "false"}
 TIERED_TOPIC = {"remote.storage.enable": "true", "segment.bytes": MIB, "local.retention.bytes": MIB}
 
-S = TypeVar("S", bound=Store)
-
 
 class Fixture(contextlib.ExitStack):
     def __init__(self, directory: Path) -> None:
@@ -33,7 +31,7 @@ class Fixture(contextlib.ExitStack):
         self.directory = directory
         self.clusters: list[Cluster] = []
 
-    def store(self, kind: type[S]) -> S:
+    def store[S: Store](self, kind: type[S]) -> S:
         store = kind(self.directory / "store")
         self.callback(store.kill)
         store.start()

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from confluent_kafka import (
     OFFSET_BEGINNING,
@@ -44,8 +44,6 @@ CONSUMER_OPTIONS = {
     "fetch.queue.backoff.ms": 10,
 }
 
-T = TypeVar("T")
-
 
 def value_of(topic: str, record: Record) -> bytes | None:
     if record.is_tombstone:
@@ -54,7 +52,7 @@ def value_of(topic: str, record: Record) -> bytes | None:
     return (f"{record.number}/{topic}/".encode() + NOISE[start : start + record.value_bytes])[: record.value_bytes]
 
 
-def retry(goal: str, call: Callable[[], T]) -> T:
+def retry[T](goal: str, call: Callable[[], T]) -> T:
     """Repeats an idempotent request, which may fail while leaders are elected or the store is recovering."""
     deadline = time.monotonic() + TIMEOUT_S
     while True:
@@ -65,7 +63,7 @@ def retry(goal: str, call: Callable[[], T]) -> T:
             time.sleep(0.2)
 
 
-def results(futures: Mapping[Any, "Future[T]"]) -> dict[Any, T]:
+def results[T](futures: Mapping[Any, Future[T]]) -> dict[Any, T]:
     return {key: future.result() for key, future in futures.items()}
 
 
@@ -97,7 +95,7 @@ class Clients:
         for producer in self.producers.values():
             producer.list_topics(timeout=TIMEOUT_S)
 
-    def request(self, goal: str, send: Callable[[], Mapping[Any, "Future[T]"]]) -> dict[Any, T]:
+    def request[T](self, goal: str, send: Callable[[], Mapping[Any, Future[T]]]) -> dict[Any, T]:
         def attempt() -> dict[Any, T]:
             try:
                 return results(send())

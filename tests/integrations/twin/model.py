@@ -110,7 +110,7 @@ class Partition:
         self.update_limits()
         self.replaced_settings.clear()
 
-    def at_restore_point(self) -> "Partition":
+    def at_restore_point(self) -> Partition:
         """Returns the model of a topic that is restored from a point taken since the last read."""
         self.update_limits()
         restored = copy.copy(self)

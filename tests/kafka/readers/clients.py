@@ -112,7 +112,7 @@ class Program:
         self.listener = asyncio.create_task(self.listen())
 
     @staticmethod
-    async def launch(client: Client, processes: Processes) -> "Program":
+    async def launch(client: Client, processes: Processes) -> Program:
         name = f"{client.name}-{next(IDS)}"
         return Program(await processes.start(name, *client.command, piped=True), processes.log(name))
 

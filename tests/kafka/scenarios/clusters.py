@@ -9,7 +9,6 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import wire
 from confluent_kafka import (
@@ -24,8 +23,6 @@ from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 
 TESTS = Path(__file__).resolve().parent.parent
 TIMEOUT_S = 200
-
-T = TypeVar("T")
 
 
 class Cluster(ABC):
@@ -55,7 +52,7 @@ class Cluster(ABC):
         self.is_down = True
         self.control("down")
 
-    def wait_for(self, description: str, poll: Callable[[], T | None]) -> T:
+    def wait_for[T](self, description: str, poll: Callable[[], T | None]) -> T:
         deadline = time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline and not self.is_down:
             with contextlib.suppress(OSError):

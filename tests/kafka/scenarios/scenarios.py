@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from client import Client, History
-from clusters import Cluster, T
+from clusters import Cluster
 from wire import GROUP, TRANSACTION
 
 LONG_TIMEOUT_MS = 600_000
@@ -21,7 +21,7 @@ IDLE_S = 4 * PRODUCER_EXPIRY_S
 class Test:
     """One client's run of a scenario. The rival is a second process of the same client."""
 
-    def __init__(self, name: str, cluster: Cluster, client: Client, rival: Client, lockstep: "Lockstep") -> None:
+    def __init__(self, name: str, cluster: Cluster, client: Client, rival: Client, lockstep: Lockstep) -> None:
         self.cluster, self.client, self.rival, self.lockstep = cluster, client, rival, lockstep
         self.history = client.history = rival.history = History()
         self.topic = self.transactional_id = name
@@ -79,7 +79,7 @@ class Lockstep:
         self.barrier = threading.Barrier(clients)
         self.result = None
 
-    def once(self, action: Callable[[], T]) -> T:
+    def once[T](self, action: Callable[[], T]) -> T:
         """Runs the action in one thread when all have arrived, and returns its result to all."""
         if self.barrier.wait() == 0:
             self.result = action()
