@@ -102,7 +102,7 @@ build_kafka_image() {
     cp "$busybox" "$work/base/bin"
     cp "$BASH" "$work/base/usr/local/bin/bash"
     for program in "$busybox" "$BASH"; do bash tests/common/copy-libraries "$program" "$work/base"; done
-    [ ! -d "$work/context/libraries" ] || cp -r "$work/context/libraries/." "$work/base"
+    [ ! -d "$work/context/libraries" ] || cp -R "$work/context/libraries/." "$work/base"
     for program in $("$busybox" --list); do ln -s busybox "$work/base/bin/$program" 2>/dev/null || true; done
     ln -s /bin/env "$work/base/usr/bin/env"
     printf 'FROM scratch\nCOPY . /\nENV PATH=/usr/local/bin:/usr/bin:/bin\n' >"$work/base.Dockerfile"
