@@ -26,11 +26,9 @@ func inParallel(count int, work func(int) int64) int64 {
 	var total atomic.Int64
 	var group sync.WaitGroup
 	for number := range count {
-		group.Add(1)
-		go func() {
-			defer group.Done()
+		group.Go(func() {
 			total.Add(work(number))
-		}()
+		})
 	}
 	group.Wait()
 	return total.Load()

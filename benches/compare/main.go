@@ -114,7 +114,7 @@ func createTopic() {
 	request := kmsg.NewPtrCreateTopicsRequest()
 	request.Topics = []kmsg.CreateTopicsRequestTopic{{Topic: *topic, NumPartitions: int32(*create), ReplicationFactor: int16(*replicas)}}
 	if *cached {
-		request.Topics[0].Configs = []kmsg.CreateTopicsRequestTopicConfig{{Name: "write.caching", Value: kmsg.StringPtr("true")}}
+		request.Topics[0].Configs = []kmsg.CreateTopicsRequestTopicConfig{{Name: "write.caching", Value: new("true")}}
 	}
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(time.Second) {
 		response, err := request.RequestWith(context.Background(), admin)

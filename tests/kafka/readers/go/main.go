@@ -169,7 +169,7 @@ func main() {
 			continue
 		}
 		r := read{id: words[0], address: words[2], topic: words[3], committed: words[4] == "read_committed", limit: int32(number(words[5]))}
-		for _, offset := range strings.Split(words[6], ",") {
+		for offset := range strings.SplitSeq(words[6], ",") {
 			r.offsets = append(r.offsets, number(offset))
 		}
 		ctx, stop := context.WithCancel(context.Background())
