@@ -75,7 +75,8 @@ def raise_level(cluster: Cluster, old: Path) -> None:
     status = cluster.processes[3].wait(TIMEOUT_S)
     del cluster.processes[3]
     message = cluster.log(3).read_text()[-1500:]
-    check(status == 1 and ("feature level" in message or "newer" in message), f"the earlier release exited with {status}: {message}")
+    # 0.1.0 cannot open the directory, and later releases leave the cluster.
+    check(status in (1, 5) and ("feature level" in message or "newer" in message), f"the earlier release exited with {status}: {message}")
     cluster.start()
 
 
