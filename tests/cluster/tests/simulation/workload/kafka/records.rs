@@ -141,6 +141,10 @@ impl Producer<'_> {
             pause(0..=pick(&[0, 0, 40])).await;
         }
         let mut results = [Ok(()), Ok(())];
+        #[allow(
+            clippy::needless_range_loop,
+            reason = "each response concerns several queues"
+        )]
         for nth in 0..count {
             let mut response = timeout(
                 REQUEST_TIMEOUT,
