@@ -12,12 +12,13 @@
   <packaging>pom</packaging>
   <properties>
     <aws.version>2.61.10</aws.version>
-    <debezium.version>3.7.1.Final</debezium.version>
+    <!-- The JDBC sink and hibernate-agroal are not available in the latest versions of Debezium and Hibernate. -->
+    <debezium.version>3.6.0.Final</debezium.version>
     <!-- The Kafka connector has no release for Flink 2.3, and the S3 plugin is not available for 2.2.1. -->
     <flink.version>2.2.0</flink.version>
     <flink.kafka.version>5.0.0-2.2</flink.kafka.version>
     <hadoop.version>3.5.0</hadoop.version>
-    <hibernate.version>7.4.17.Final</hibernate.version>
+    <hibernate.version>7.2.19.Final</hibernate.version>
     <iceberg.version>1.12.0</iceberg.version>
     <!-- Matches the JUnit that Flink's test utilities bring. -->
     <junit.version>1.11.4</junit.version>
