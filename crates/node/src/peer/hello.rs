@@ -6,13 +6,24 @@ use uuid::Uuid;
 
 use super::convert::malformed;
 use super::limits::{SHARDS_MAX, TEXT_BYTES_MAX};
-use super::release::too_old;
 
-/// The oldest supported peer protocol version, that of release 0.1.5. See [`super::release`].
+/// The oldest release that can be a peer.
+pub(super) const RELEASE_MIN: [u32; 3] = [0, 1, 5];
+/// The oldest supported peer protocol version, that of [`RELEASE_MIN`].
 pub(super) const VERSION_MIN: u32 = 8;
 /// The newest peer protocol version. It has the messages of version 8, and proves that the broker
 /// runs 0.1.6 or later. In every version, unknown requests get `NOT_SUPPORTED`.
 pub(crate) const VERSION_MAX: u32 = 9;
+
+/// The error for a peer that is too old. Both brokers log it.
+pub(super) fn too_old(broker: i32, release: &str) -> ApiError {
+    let oldest = RELEASE_MIN.map(|number| number.to_string()).join(".");
+    let own = crate::base::version::current();
+    let message = format!(
+        "broker {broker} runs {release}, and cannot be in one cluster with {own}: upgrade every broker to {oldest} first, or stop all brokers and then upgrade them"
+    );
+    ApiError::new(Reason::UnsupportedVersion, message)
+}
 
 /// The error that a seed returns to peers that finished bootstrapping just before it did. Not
 /// logged as a warning.

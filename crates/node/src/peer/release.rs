@@ -6,30 +6,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 use timberline_runtime::sync::Mutex;
 use tokio::sync::OnceCell;
 
 use super::connection::{Connection, unreachable};
-use super::hello::Hello;
+use super::hello::{Hello, RELEASE_MIN, too_old};
 use super::limits::STATUS_TIMEOUT;
 use super::{Peers, call};
 
-/// The oldest release that can be a peer.
-const RELEASE_MIN: [u32; 3] = [0, 1, 5];
 /// The first protocol version that no release before [`RELEASE_MIN`] speaks.
 const CONCLUSIVE_VERSION: u32 = 9;
-
-/// The error for a peer that is too old. Both brokers log it.
-pub(super) fn too_old(broker: i32, release: &str) -> ApiError {
-    let oldest = RELEASE_MIN.map(|number| number.to_string()).join(".");
-    let own = crate::base::version::current();
-    let message = format!(
-        "broker {broker} runs {release}, and cannot be in one cluster with {own}: upgrade every broker to {oldest} first, or stop all brokers and then upgrade them"
-    );
-    ApiError::new(Reason::UnsupportedVersion, message)
-}
 
 /// The numbers of a version such as `0.1.5+feb8ca76`.
 fn numbers(version: &str) -> Option<[u32; 3]> {
@@ -124,6 +112,8 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
+    use timberline_proto::error::Reason;
+
     use super::*;
 
     fn check(version: &str) -> Result<(), ApiError> {
