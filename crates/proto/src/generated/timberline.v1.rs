@@ -6355,7 +6355,7 @@ pub struct GroupFinding {
     /// The time to catch up at the current rates. Absent if unknown or if the lag is not shrinking.
     #[prost(int64, optional, tag = "7")]
     pub catch_up_ms: ::core::option::Option<i64>,
-    /// The actions that `advice` and `command` name. Older brokers report none.
+    /// The actions that `advice` and `command` name.
     #[prost(enumeration = "Remedy", repeated, tag = "8")]
     pub remedies: ::prost::alloc::vec::Vec<i32>,
 }
@@ -13037,7 +13037,7 @@ pub struct AcknowledgeResult {
     /// LOCK_LOST and ALREADY_FINISHED are final. After a retriable error the outcome is unknown.
     #[prost(message, optional, tag = "1")]
     pub error: ::core::option::Option<ItemError>,
-    /// Whether the acknowledgement made the queue drop the record. Absent from older brokers.
+    /// Whether the acknowledgement made the queue drop the record.
     #[prost(bool, optional, tag = "2")]
     pub is_dropped: ::core::option::Option<bool>,
 }
@@ -13248,7 +13248,7 @@ pub struct ResetQueueRequest {
     #[prost(bool, tag = "4")]
     pub any_offset: bool,
     /// Leaves partitions that have a start offset unchanged, and permits workers. The results still have
-    /// the requested offsets. Older brokers ignore this field, so name only partitions that had none.
+    /// the requested offsets.
     /// If a result has an error, no partition is started.
     #[prost(bool, tag = "5")]
     pub only_missing: bool,
