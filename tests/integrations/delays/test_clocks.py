@@ -9,6 +9,7 @@ import pytest
 from tests.common.processes import wait_for
 from tests.integrations.delays.support import after, now_ms
 from tests.integrations.registry.clients import producer, send
+from tests.integrations.registry.servers import call
 
 FAKETIME = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
 pytestmark = pytest.mark.skipif(not FAKETIME, reason="libfaketime is not installed")
@@ -28,12 +29,23 @@ def restart_as_leader(cluster, skew, *topics):
         wait_for("the transfer", lambda topic=topic: cluster.run("partition", "transfer-leader", topic, 0, "--to", 3).returncode == 0, 30)
 
 
+def post_soon(cluster):
+    """Retries, because a restarted leader refuses delays until it has compared its clock with the others."""
+
+    def is_accepted():
+        status, response = call(cluster.api_port(), "POST", "/topics/t", {"records": [{"value": "soon", "delay": "500ms"}]})
+        assert status == 200 or "needs the cluster time" in response["message"], response
+        return status == 200
+
+    wait_for("the cluster time", is_accepted, 30)
+
+
 def test_a_leader_with_a_fast_clock_delivers_nothing_early(start):
     cluster = start(3)
     cluster.with_delays("t", 1, {"delivery.delay.ms": 100})
     cluster.post("t", {"value": "distant", "delay": "1h"})
     restart_as_leader(cluster, "+2d", "t", "t-delayed")
-    cluster.post("t", {"value": "soon", "delay": "500ms"})
+    post_soon(cluster)
     cluster.await_values("t", "soon")
     wait_for("the warning", lambda: "clock" in cluster.run("cluster", "health").stdout)
 
@@ -112,7 +124,7 @@ def test_a_majority_of_only_the_seeds_delivers_nothing(start, has_missed_growth)
     add_two_brokers(cluster)
     restart(cluster, 2, "+1h")
     restart_as_leader(cluster, "+1h", "t-delayed")
-    cluster.post("t", {"value": "soon", "delay": "500ms"})
+    post_soon(cluster)
     cluster.await_values("t", "soon")
 
 
