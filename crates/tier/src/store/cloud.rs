@@ -253,6 +253,8 @@ impl Location {
     fn google(&self, bucket: &str, values: &Values<'_>) -> Result<Backend, OpenError> {
         let mut builder = GoogleCloudStorageBuilder::new()
             .with_bucket_name(bucket)
+            // Batches use the JSON API, whose errors have none of the codes that name a cause.
+            .with_disable_bulk_delete(true)
             .with_client_options(self.client_options(false))
             .with_retry(retries());
         if !self.endpoint.is_empty() {
