@@ -1,5 +1,5 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
-  <!-- Kafka's test jar with LocalTieredStorage, a remote storage plug-in that uses a directory. The version matches ../reference/pom.xml. -->
+  <!-- Kafka's test fixtures with LocalTieredStorage, a remote storage plug-in that uses a directory. The version matches ../reference/pom.xml. -->
   <modelVersion>4.0.0</modelVersion>
   <parent>
     <groupId>timberline.tests</groupId>
@@ -12,7 +12,7 @@
   <version>1</version>
   <dependencies>
     <dependency>
-      <groupId>org.apache.kafka</groupId><artifactId>kafka-storage</artifactId><version>4.4.0</version><classifier>test</classifier>
+      <groupId>org.apache.kafka</groupId><artifactId>kafka-storage</artifactId><version>4.4.0</version><classifier>test-fixtures</classifier>
       <exclusions><exclusion><groupId>*</groupId><artifactId>*</artifactId></exclusion></exclusions>
     </dependency>
   </dependencies>
