@@ -57,9 +57,7 @@ pub use groups::types::{
     GroupRepair, GroupState, GroupSummary, OffsetOutcome, ResetOutcome, ResetTarget, ResetTo,
     TopicSelection,
 };
-pub use health::{
-    ClusterHealth, CopyProgress, HealthProblem, RepairOutlook, TaskState, TaskStatus,
-};
+pub use health::{ClusterHealth, CopyProgress, HealthProblem, RepairOutlook};
 pub use logs::COMPACTION_LEVEL;
 pub use procedures::{NewQueue, QueueSettings, QueueSetup, TopicChange, TopicPreview};
 pub use queue_records::{RecordAction, RecordFilter, RecordState, UnfinishedRecord};

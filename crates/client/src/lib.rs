@@ -48,6 +48,7 @@ mod process;
 mod producer;
 mod queue;
 mod rejection;
+mod task_status;
 mod transaction;
 mod types;
 
@@ -72,6 +73,7 @@ pub use producer::{
     ProducerRecord, RecordMetadata, TraceSource, TrySendError,
 };
 pub use queue::{QueueConsumer, QueueOptions, QueueRecord};
+pub use task_status::{TaskState, TaskStatus};
 pub use timberline_proto::causes::Cause as ErrorCause;
 pub use timberline_proto::error::{ApiError, Reason};
 pub use timberline_proto::internal_topics::is_internal as is_internal_topic;

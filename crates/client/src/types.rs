@@ -6,9 +6,9 @@ use std::time::Duration;
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
-use crate::admin::health::{TaskStatus, task_status};
 use crate::ids::TopicId;
 use crate::operations::{BrokerState, CriticalRack};
+use crate::task_status::{TaskStatus, task_status};
 
 /// The cluster and its brokers, as clients see them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

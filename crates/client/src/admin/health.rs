@@ -1,7 +1,6 @@
 //! The state of the cluster, and of each of its brokers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 pub use timberline_proto::health::Problem as HealthProblem;
@@ -29,52 +28,6 @@ pub struct ClusterHealth {
     pub problems: Vec<HealthProblem>,
     /// The responses from which the problems are derived.
     view: v1::ClusterInfoResponse,
-}
-
-/// A broker's background task.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct TaskStatus {
-    /// The task's name, such as `retention`.
-    pub name: String,
-    /// Its latest result.
-    pub state: TaskState,
-}
-
-/// The latest result of a background task.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum TaskState {
-    /// There is none yet.
-    NotRun,
-    /// It has succeeded.
-    Working,
-    /// It fails.
-    #[non_exhaustive]
-    Failing {
-        /// The latest error.
-        cause: String,
-        /// For how long the task has been failing.
-        duration: Duration,
-    },
-    /// A state that this version does not know.
-    Unknown,
-}
-
-pub(crate) fn task_status(task: v1::TaskStatus) -> TaskStatus {
-    let state = match task.state() {
-        v1::TaskState::NotRun => TaskState::NotRun,
-        v1::TaskState::Working => TaskState::Working,
-        v1::TaskState::Failing => TaskState::Failing {
-            cause: task.cause,
-            duration: Duration::from_millis(task.failing_ms.max(0).unsigned_abs()),
-        },
-        v1::TaskState::Unspecified => TaskState::Unknown,
-    };
-    TaskStatus {
-        name: task.name,
-        state,
-    }
 }
 
 impl ClusterHealth {
