@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use timberline_proto::error::{ApiError, Reason};
 
-use crate::rejection::Rejected;
-
 mod handler;
 
 pub use handler::HandlerError;
@@ -290,6 +288,26 @@ pub enum TransportCause {
     TlsFailed,
     /// Any other cause, which may pass.
     Unreachable,
+}
+
+/// The peer's reason for rejecting a connection.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct Rejected {
+    pub(crate) cause: TransportCause,
+    pub(crate) message: String,
+}
+
+impl Rejected {
+    /// Searches an error and its sources.
+    pub(crate) fn find<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a Rejected> {
+        std::iter::successors(Some(error), |error| error.source())
+            .find_map(|error| error.downcast_ref())
+    }
+
+    pub(crate) fn to_error(&self, address: &str) -> Error {
+        Error::transport(address, self.cause, &self.message)
+    }
 }
 
 impl Error {

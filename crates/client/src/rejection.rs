@@ -9,30 +9,10 @@ use std::task::{Context, Poll, ready};
 use timberline_tls::{HandshakeError, Outgoing, TLS_ONLY, asks_for_tls};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::error::{BoxError, Error, TransportCause};
+use crate::error::{BoxError, Rejected, TransportCause};
 
 /// Number of bytes of the peer's response to inspect after a failed write.
 const RESPONSE_BYTES: usize = 512;
-
-/// The peer's reason for rejecting a connection.
-#[derive(Clone, Debug, thiserror::Error)]
-#[error("{message}")]
-pub(crate) struct Rejected {
-    cause: TransportCause,
-    message: String,
-}
-
-impl Rejected {
-    /// Searches an error and its sources.
-    pub(crate) fn find<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a Rejected> {
-        std::iter::successors(Some(error), |error| error.source())
-            .find_map(|error| error.downcast_ref())
-    }
-
-    pub(crate) fn to_error(&self, address: &str) -> Error {
-        Error::transport(address, self.cause, &self.message)
-    }
-}
 
 /// Holds the connection's rejection, once it is known.
 #[derive(Clone, Debug, Default)]
