@@ -1,9 +1,6 @@
 //! Short runs of the drills that change topics and damage files under broker faults. `just strikes`
 //! runs the long versions.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
-
 use serde_json::Value;
 
 use crate::harness::run_drill;
@@ -107,24 +104,6 @@ fn cluster_retains_no_state_for_departed_clients() {
     let rows = report["rows"].as_array().unwrap();
     assert!(rows.iter().all(|row| row["holds"] == true), "{report}");
     assert!(rows.iter().any(|row| row["judged"] == false), "{report}");
-}
-
-/// `tests/operations/upgrade` runs this drill with a real older binary.
-#[test]
-#[ignore = "slow"]
-fn a_rolling_upgrade_omits_flags_that_the_old_binary_rejects() {
-    let dir = tempfile::tempdir().unwrap();
-    let older = dir.path().join("older");
-    let program = env!("CARGO_BIN_EXE_timberline");
-    let script =
-        format!("#!/bin/sh\ncase \"$*\" in *--kafka*) exit 2 ;; esac\nexec '{program}' \"$@\"\n");
-    fs::write(&older, script).unwrap();
-    fs::set_permissions(&older, fs::Permissions::from_mode(0o755)).unwrap();
-    let from = older.to_str().unwrap();
-    let report = drill(&["roll", "--times", "1", "--gap-max", "10s", "--from", from]);
-    for nothing in ["lost", "duplicated", "errors"] {
-        assert_eq!(report[nothing], 0, "{nothing}: {report}");
-    }
 }
 
 #[test]
