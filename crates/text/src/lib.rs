@@ -1,6 +1,11 @@
 //! Durations, times and text as users write them, in flags, configuration files and requests.
 //!
 //! `docs/reference/command-line.md` describes the grammar.
+//!
+//! **Invariants.** A time of day without a zone is refused. Nothing here reads the clock.
+//!
+//! Stored values, such as the delivery time in a record's header, are not parsed here, because
+//! their meaning must not change with a library.
 #![forbid(unsafe_code)]
 
 mod duration;

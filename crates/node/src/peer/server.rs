@@ -110,7 +110,7 @@ impl Service {
             Hello::from_wire(hello, self.peers.broker_id(), self.peers.newest_version())?;
         self.handler.hello(&hello)?;
         self.peers.check_sender(&hello, version).await?;
-        // Checked last, so that an old release without checksums is told how to upgrade.
+        // Checked last, so that an old release without checksums gets the upgrade message.
         require_checksum(checksum)?;
         Ok((hello, version))
     }
