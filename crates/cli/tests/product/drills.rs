@@ -31,12 +31,16 @@ fn responses_stay_correct_while_brokers_are_killed_and_cut_off() {
 #[test]
 #[ignore = "slow"]
 fn damaged_broker_is_repaired_automatically() {
-    let report = drill(&["damage", "-n", "3", "--size", "6MiB", "--seed", "1"]);
-    assert_eq!(report["trials"], 3, "{report}");
-    for nothing in ["not_started", "not_whole", "wrong", "lost", "errors"] {
-        assert_eq!(report[nothing], 0, "{nothing}: {report}");
+    // In a single rack, leaders serve all reads, so no read finds a follower's damage.
+    for racks in ["a,b,c", "a"] {
+        let trials = ["damage", "-n", "3", "--size", "6MiB", "--seed", "1"];
+        let report = drill(&[&trials[..], &["--racks", racks]].concat());
+        assert_eq!(report["trials"], 3, "{report}");
+        for nothing in ["not_started", "not_whole", "wrong", "lost", "errors"] {
+            assert_eq!(report[nothing], 0, "{nothing}: {report}");
+        }
+        assert_eq!(report["damaged_after"], 0, "{report}");
     }
-    assert_eq!(report["damaged_after"], 0, "{report}");
 }
 
 #[test]

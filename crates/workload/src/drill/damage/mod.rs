@@ -54,6 +54,8 @@ const RECORD_BYTES: usize = 1024;
 const JOURNAL: &str = "storage.journal_bytes=16MiB";
 /// The metric that counts a broker's damaged replicas.
 const DAMAGED: &str = "timberline_partitions{state=\"damaged\"}";
+/// The metric that is 1 once a broker has checked its segments, up to `storage.checkpoint_bytes`.
+const SCANNED: &str = "timberline_task_working{task=\"segment-scan\"}";
 
 /// Options of the drill.
 #[derive(Clone, Debug)]
@@ -384,7 +386,7 @@ impl Harness {
         Ok(spec.data_dir.clone())
     }
 
-    /// Restarts a broker and returns the repair time, excluding time spent reading.
+    /// Restarts a broker and returns the repair time, excluding time spent reading and scanning.
     async fn restart_and_await_repair(
         &mut self,
         broker: i32,
@@ -399,13 +401,35 @@ impl Harness {
             report.not_started += 1;
             return Err(format!("the broker failed to start: {error}"));
         }
-        let in_sync = self.wait_in_sync(broker, report).await?;
-        let read_from = begun + in_sync;
-        self.read_from_rack(broker, report).await?;
-        let read_until = Instant::now();
-        // Reading may have revealed further damage.
         self.wait_in_sync(broker, report).await?;
-        Ok(begun.elapsed().saturating_sub(read_until - read_from))
+        let mut repair_time = begun.elapsed();
+        self.read_from_rack(broker, report).await?;
+        // Reading may have revealed further damage.
+        repair_time += self.wait_in_sync(broker, report).await?;
+        // Other replicas may have served the reads, and then only the scan finds the damage.
+        self.wait_for_scan(broker, report).await?;
+        Ok(repair_time + self.wait_in_sync(broker, report).await?)
+    }
+
+    /// Waits until the broker has checked its segments.
+    async fn wait_for_scan(
+        &self,
+        broker: i32,
+        report: &mut DamageDrillReport,
+    ) -> Result<(), String> {
+        let begun = Instant::now();
+        while self.metric(broker, SCANNED).await != Some(1.0) {
+            if begun.elapsed() > self.timeout {
+                report.not_whole += 1;
+                return Err(format!("segments not checked after {:?}", self.timeout));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    async fn metric(&self, broker: i32, series: &str) -> Option<f64> {
+        metric(self.spec(broker)?.addresses.http, series).await
     }
 
     /// Waits until every partition has a leader and is in sync, and the broker reports no damage.
@@ -415,7 +439,6 @@ impl Harness {
         report: &mut DamageDrillReport,
     ) -> Result<Duration, String> {
         let begun = Instant::now();
-        let http = self.spec(broker).map(|spec| spec.addresses.http);
         loop {
             let missing = match self.client.admin().cluster_info().await {
                 Ok(status) => match (status.leaderless, status.under_replicated) {
@@ -426,8 +449,8 @@ impl Harness {
                 },
                 Err(error) => Some(error.to_string()),
             };
-            let missing = match (missing, http) {
-                (None, Some(http)) => match metric(http, DAMAGED).await {
+            let missing = match missing {
+                None => match self.metric(broker, DAMAGED).await {
                     Some(0.0) => None,
                     Some(damaged) => {
                         Some(format!("{damaged} of the broker's replicas are damaged"))
@@ -436,7 +459,7 @@ impl Harness {
                         Some("the broker does not report whether replicas are damaged".to_owned())
                     }
                 },
-                (missing, _) => missing,
+                missing => missing,
             };
             let Some(missing) = missing else {
                 return Ok(begun.elapsed());
