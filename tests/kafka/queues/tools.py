@@ -8,7 +8,7 @@ from tests.kafka.queues.clusters import LAUNCHER, Kafka
 from tests.kafka.queues.workers import JVM_OPTIONS, Queue
 
 SHARE_GROUPS = "org.apache.kafka.tools.consumer.group.ShareGroupCommand"
-CONFIGS = "kafka.admin.ConfigCommand"
+CONFIGS = "org.apache.kafka.tools.ConfigCommand"
 
 
 def tool(queue: Queue, name: str, *arguments: str) -> str:
