@@ -51,13 +51,13 @@ need_timberline() {
     echo "there is no ${TIMBERLINE:-timberline}; cargo build --bin timberline" >&2
     exit 1
 }
-# need_program PROFILE FILE: the profile's jars, and beside them the file as one more.
+# need_program PROFILE FILE [JAVA_RELEASE]: the profile's jars, and beside them the file as one more.
 need_program() {
     local home=$HOMES/$1
     need_jars integrations/engines "$1"
     [ "$HERE/$2" -nt "$home/program.jar" ] || return 0
     rm -rf "$home/program.jar" "$home/classes"
-    javac --release 25 -proc:none -cp "$home/*" -d "$home/classes" "$HERE/$2"
+    javac --release "${3:-25}" -proc:none -cp "$home/*" -d "$home/classes" "$HERE/$2"
     jar -cf "$home/program.jar" -C "$home/classes" .
 }
 

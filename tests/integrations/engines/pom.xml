@@ -12,6 +12,8 @@
   <packaging>pom</packaging>
   <properties>
     <aws.version>2.61.10</aws.version>
+    <!-- The Debezium and Iceberg connectors use internal classes that Kafka 4.4.0 moved. -->
+    <connect.version>4.3.1</connect.version>
     <!-- The JDBC sink and hibernate-agroal are not available in the latest versions of Debezium and Hibernate. -->
     <debezium.version>3.6.0.Final</debezium.version>
     <!-- The Kafka connector has no release for Flink 2.3, and the S3 plugin is not available for 2.2.1. -->
@@ -220,17 +222,17 @@
         <dependency>
           <groupId>org.apache.kafka</groupId>
           <artifactId>connect-runtime</artifactId>
-          <version>${kafka.version}</version>
+          <version>${connect.version}</version>
         </dependency>
         <dependency>
           <groupId>org.apache.kafka</groupId>
           <artifactId>connect-file</artifactId>
-          <version>${kafka.version}</version>
+          <version>${connect.version}</version>
         </dependency>
         <dependency>
           <groupId>org.apache.kafka</groupId>
           <artifactId>connect-json</artifactId>
-          <version>${kafka.version}</version>
+          <version>${connect.version}</version>
         </dependency>
       </dependencies>
     </profile>

@@ -5,6 +5,8 @@
 readonly ZOOKEEPER_PORT=$((BASE + 6))
 readonly OPENS=("--add-opens=java.base/java."{lang,util}"=ALL-UNNAMED")
 readonly FLINK=(env "FLINK_CONF_DIR=$WORK/flink" "FLINK_PLUGINS_DIR=$WORK/flink/plugins" "${JAVA[@]}" "${OPENS[@]}" -cp "$HOMES/flink/*")
+# The Hadoop in the S3 plugin calls Subject.getSubject, which Java 25 does not support.
+readonly S3_JAVA=21
 NAMING=INCREMENTING
 
 needs() {
@@ -14,7 +16,10 @@ needs() {
         s3) need_s3 && need_jars integrations/engines flink-s3 ;;
         hdfs) need_hdfs ;;
     esac
-    need_program flink flink/Flink.java
+    need_program flink flink/Flink.java "$S3_JAVA"
+    [ "$1" = s3 ] || return 0
+    need_conda "$HOMES/flink-java" "openjdk=$S3_JAVA"
+    PATH=$HOMES/flink-java/bin:$PATH
 }
 
 configure() {
