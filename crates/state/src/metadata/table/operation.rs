@@ -46,7 +46,7 @@ impl Operation {
         }
     }
 
-    /// The number of topics bounds these operations, so [`OPERATIONS_OPEN_MAX`] does not apply.
+    /// The number of topics bounds these operations, so `OPERATIONS_OPEN_MAX` does not apply.
     pub fn is_of_topics(&self) -> bool {
         matches!(
             self.kind,
