@@ -155,6 +155,12 @@ impl Controller {
                 ));
             }
         }
+        let hosts = brokers.sharing_pods();
+        if !hosts.is_empty() {
+            for pod in brokers.unschedulable_pods() {
+                self.api.offer_nodes(pod, &hosts).await?;
+            }
+        }
         Ok(())
     }
 

@@ -11,7 +11,8 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
 use super::objects::{
-    self, ConfigMap, OWN_NODE_LABEL, PodList, SEPARATE_NODES_ANNOTATION, StatefulSet,
+    self, ConfigMap, MAY_JOIN_ANNOTATION, OWN_NODE_LABEL, PodList, SEPARATE_NODES_ANNOTATION,
+    StatefulSet,
 };
 use super::plan::Pod;
 use crate::failure::Failure;
@@ -143,6 +144,15 @@ impl Api {
     pub(super) async fn set_exclusive(&self, pod: &Pod, is_exclusive: bool) -> Result<(), Failure> {
         let labels = json!({OWN_NODE_LABEL: is_exclusive.then_some("true")});
         let patch = json!({"metadata": {"uid": pod.uid, "labels": labels}});
+        (self.change(Method::PATCH, &["pods", &pod.name], patch)).await
+    }
+
+    /// Makes the scheduler try `pod` again if `hosts` has changed. The scheduler of Kubernetes 1.30
+    /// otherwise notices only after five minutes that another pod has lost its label.
+    pub(super) async fn offer_nodes(&self, pod: &Pod, hosts: &[&Pod]) -> Result<(), Failure> {
+        let uids = Vec::from_iter(hosts.iter().map(|host| host.uid.as_str()));
+        let annotations = json!({MAY_JOIN_ANNOTATION: uids.join(",")});
+        let patch = json!({"metadata": {"uid": pod.uid, "annotations": annotations}});
         (self.change(Method::PATCH, &["pods", &pod.name], patch)).await
     }
 

@@ -11,6 +11,8 @@ use super::plan::{self, Brokers, State};
 pub(super) const OWN_NODE_LABEL: &str = "timberline/own-node";
 /// On the controller's ConfigMap: the number of brokers that have last had separate nodes.
 pub(super) const SEPARATE_NODES_ANNOTATION: &str = "timberline/separate-nodes";
+/// On a pod that cannot be scheduled: the UIDs of the pods whose nodes it may share.
+pub(super) const MAY_JOIN_ANNOTATION: &str = "timberline/may-join";
 const CHECKSUM_ANNOTATION: &str = "timberline/checksum";
 const REVISION_LABEL: &str = "controller-revision-hash";
 

@@ -121,6 +121,16 @@ impl Brokers {
         counts
     }
 
+    /// The pods that let other brokers onto their nodes.
+    pub(super) fn sharing_pods(&self) -> Vec<&Pod> {
+        let is_sharing = |pod: &&Pod| pod.node.is_some() && !pod.is_exclusive;
+        self.pods.iter().filter(is_sharing).collect()
+    }
+
+    pub(super) fn unschedulable_pods(&self) -> impl Iterator<Item = &Pod> {
+        (self.pods.iter()).filter(|pod| pod.state == State::Unschedulable)
+    }
+
     /// Whether every pod has a node of its own, which shows that there are enough nodes.
     pub(super) fn are_apart(&self) -> bool {
         self.nodes().len() == self.pods.len()
