@@ -104,6 +104,13 @@ fn without_location(error: &serde_json::Error) -> String {
         .to_owned()
 }
 
+/// The reason for refusing text that contains an invalid byte.
+pub(crate) fn not_utf8(byte: u8) -> String {
+    format!(
+        "the input is not UTF-8 text: it contains byte {byte:#04x}; convert it first, for example with `iconv -f WINDOWS-1252 -t UTF-8`"
+    )
+}
+
 impl ParseError {
     fn invalid(text: &[u8], error: &serde_json::Error) -> ParseError {
         let line = error.line();
@@ -114,10 +121,7 @@ impl ParseError {
             .take(line)
             .map(|line| line.len() + 1);
         if let Some(bad) = good.filter(|&bad| bad < before.sum()) {
-            why = format!(
-                "the input is not UTF-8 text: it contains byte {:#04x}; convert it first, for example with `iconv -f WINDOWS-1252 -t UTF-8`",
-                text[bad]
-            );
+            why = not_utf8(text[bad]);
         }
         ParseError::Invalid { line, reason: why }
     }

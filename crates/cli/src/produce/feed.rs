@@ -18,7 +18,7 @@ use super::records::Records;
 use super::sink::{Abort, Sink};
 use super::{InputFormat, ProduceArgs};
 use crate::failure::Failure;
-use crate::json::RecordJson;
+use crate::json::{RecordJson, not_utf8};
 use crate::produce::records::{bad_line, with_resume_hint};
 use crate::schema::Encoder;
 use crate::values::{Separator, count};
@@ -382,6 +382,12 @@ impl Feeder<'_> {
             if self.feeding.should_stop() {
                 return Ok(());
             }
+            if lines.is_text()
+                && let Err(error) = str::from_utf8(&line)
+            {
+                let reason = not_utf8(line[error.valid_up_to()]);
+                return Err(bad_line(lines.number(), lines.number(), &reason));
+            }
             let mut record = match &finder {
                 None if self.encodes[1]
                     && !self.args.tombstones
@@ -425,7 +431,9 @@ impl Feeder<'_> {
         template: &Template,
     ) -> Result<(), Failure> {
         let (mut records, mut has_warned) = (Records::default(), false);
-        while let Some(line) = lines.next_line(|| self.sink.submit())? {
+        while let Some(line) =
+            lines.next_line_after(|| self.sink.submit(), |line| records.pass_over(line))?
+        {
             if self.feeding.should_stop() {
                 return Ok(());
             }

@@ -92,9 +92,15 @@ impl<R: Read> Lines<R> {
     }
 
     /// Returns the next line. Calls `waiting` before each read that may block.
-    pub(super) fn next_line(
+    pub(super) fn next_line(&mut self, waiting: impl FnMut()) -> Result<Option<Bytes>, Failure> {
+        self.next_line_after(waiting, |_| {})
+    }
+
+    /// Like [`Lines::next_line`], but passes the lines before the first requested one to `skipped`.
+    pub(super) fn next_line_after(
         &mut self,
         mut waiting: impl FnMut(),
+        mut skipped: impl FnMut(&[u8]),
     ) -> Result<Option<Bytes>, Failure> {
         while let Some((line, is_ended)) = self.next_raw_line(&mut waiting)? {
             self.number += 1;
@@ -105,6 +111,7 @@ impl<R: Read> Lines<R> {
             if self.number >= self.from {
                 return Ok(line);
             }
+            skipped(&line.unwrap_or_default());
         }
         if self.number + 1 < self.from {
             let message = format!(
@@ -142,9 +149,9 @@ impl<R: Read> Lines<R> {
         Ok(Some(line).filter(|line| is_ended || !line.is_empty()))
     }
 
-    /// Whether the delimiter ends in a newline. Other delimiters may separate binary data.
-    fn is_text(&self) -> bool {
-        self.delimiter.needle().ends_with(b"\n")
+    /// Whether the delimiter is a line ending. Other delimiters may separate binary data.
+    pub(super) fn is_text(&self) -> bool {
+        matches!(self.delimiter.needle(), [.., b'\n'] | b"\r")
     }
 
     fn strip_cr(&self, mut line: Bytes) -> Bytes {

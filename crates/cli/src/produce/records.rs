@@ -52,6 +52,22 @@ impl Records {
         self.rest = text.freeze();
     }
 
+    /// Notes whether a line before `--from-line` opens or closes an array. The line may be invalid,
+    /// so it is not parsed. Indented brackets are inside records.
+    pub(super) fn pass_over(&mut self, line: &[u8]) {
+        self.last += 1;
+        let line = match self.last == 1 {
+            true => line.trim_ascii(),
+            false => line.trim_ascii_end(),
+        };
+        match line {
+            [b' ' | b'\t', ..] => {}
+            [.., b']'] => self.is_in_array = false,
+            [b'[', ..] => self.is_in_array = true,
+            _ => {}
+        }
+    }
+
     /// Returns the next record if it is completely buffered.
     pub(super) fn next(&mut self) -> Result<Option<LocatedRecord>, Failure> {
         self.skip_between();
