@@ -15,7 +15,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("consensus", &["record", "storage"]),
     ("replica", &["runtime", "record", "storage", "consensus"]),
     ("tier", &["runtime", "text", "record", "storage"]),
-    ("state", &["record", "proto"]),
+    ("state", &["text", "record", "proto"]),
     ("schema", &["text"]),
     ("registry", &["schema"]),
     ("tls", &["runtime"]),

@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 mod duration;
+pub mod shell;
 mod time;
 
 pub use duration::{parse_duration, parse_iso_duration, show_duration};

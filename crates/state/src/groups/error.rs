@@ -40,7 +40,8 @@ pub enum Error {
     #[error("the group is in generation {0}")]
     Generation(i32),
     #[error(
-        "the group's log has unreadable records; run `timberline group repair {0}` to continue without them"
+        "the group's log has unreadable records; run `{}` to continue without them",
+        timberline_text::shell::command("group repair", .0, "")
     )]
     Damaged(String),
     #[error("the group is rebalancing")]
