@@ -93,7 +93,8 @@ fn value(entry: &TransactionSummary) -> Value {
         "phase": entry.phase.as_str(),
         "age_ms": entry.age.as_millis() as u64,
         "timeout_ms": entry.timeout.as_millis() as u64,
-        "producer_id": entry.producer.0,
+        // Many JSON parsers would round the number.
+        "producer_id": entry.producer.0.to_string(),
         "producer_epoch": entry.producer.1,
         "topics": topics,
         "has_offsets": entry.has_offsets,
