@@ -91,7 +91,7 @@ compact() {
     local topic before
     before=$(keys "$@" | wc -l)
     for topic; do
-        "$TIMBERLINE" topic config "$topic" --set cleanup.policy=compact --set max.compaction.lag.ms=1000 >/dev/null
+        "$TIMBERLINE" topic config "$topic" --set cleanup.policy=compact --set max.compaction.lag.ms=1000 --yes >/dev/null 2>&1
         within 120 is_compacted "$topic" || failed "not compacted: $topic"
     done
     [ -z "$(keys "$@" | sort | uniq -d)" ] || failed "keys are there twice: $*"

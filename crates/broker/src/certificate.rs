@@ -46,6 +46,7 @@ pub(crate) fn load(
         clients,
         hosts: hosts(config, own_host),
         peer_names: config.tls.peer_names.0.clone(),
+        requires_peers: tls.peer == TlsUse::Required,
         is_client: tls.peer != TlsUse::Off || canary_logs_in,
     });
     let loaded = loaded?;
@@ -126,8 +127,8 @@ pub(crate) async fn reload_periodically(tls: Arc<BrokerTls>, node: Arc<Node>, ta
     task.reports_every(CHECK_INTERVAL);
     task.works();
     let warnings = &node.lifecycle().warnings;
-    let is_open = node.config().tls.peer != TlsUse::Off && tls.admits_any_server();
-    let open = "any server certificate of a CA in tls.ca_file is admitted as a broker, with full access; set tls.peer_names to the names of the brokers' certificates";
+    let is_open = node.config().tls.peer == TlsUse::Required && tls.admits_any_server();
+    let open = "any server certificate of a CA in tls.ca_file is admitted as a broker, with full access; replace `*` in tls.peer_names with the names of the brokers' certificates";
     warnings.set(WarningSubject::PeerNames, is_open.then(|| open.to_owned()));
     loop {
         let warning = |name, valid: Option<_>| expiry_warning(name, valid?, now_ms() / 1000);

@@ -21,7 +21,7 @@ pub(crate) struct AclArgs {
 #[derive(Debug, Subcommand)]
 enum AclCommand {
     /// Add ACLs that allow or deny operations.
-    Add(ChangeArgs),
+    Add(AddArgs),
     /// Remove ACLs. Use the arguments with which they were added.
     Remove(ChangeArgs),
     /// List ACLs.
@@ -49,6 +49,15 @@ struct ChangeArgs {
     host: String,
     #[command(flatten)]
     common: AdminArgs,
+}
+
+#[derive(Debug, Args)]
+struct AddArgs {
+    #[command(flatten)]
+    change: ChangeArgs,
+    /// Store it although access control is off, in order to turn that on later.
+    #[arg(long)]
+    prepare: bool,
 }
 
 #[derive(Debug, Args)]
@@ -203,41 +212,41 @@ fn table(acls: &[Acl]) -> String {
 
 pub(crate) async fn run(args: AclArgs) -> Result<(), Failure> {
     match args.command {
-        AclCommand::Add(args) => change(&args, true).await,
-        AclCommand::Remove(args) => change(&args, false).await,
+        AclCommand::Add(AddArgs { change, prepare }) => {
+            let (admin, acls) = (change.common.admin().await?, change.acls());
+            (admin.preparing_access(prepare).alter_acls(&acls, &[])).await?;
+            print_acls(&change.common, &acls)
+        }
+        AclCommand::Remove(args) => remove(&args).await,
         AclCommand::List(args) => {
             let mut acls = args.common.admin().await?.list_acls().await?;
             acls.retain(|acl| args.name.as_ref().is_none_or(|name| *name == acl.user));
-            let values: Vec<Value> = acls.iter().map(value).collect();
-            print(args.common.output, &values.into(), || table(&acls))
+            print_acls(&args.common, &acls)
         }
         AclCommand::Explain(args) => explain(&args).await,
     }
 }
 
-async fn change(args: &ChangeArgs, adds: bool) -> Result<(), Failure> {
-    let admin = args.common.admin().await?;
-    let acls = args.acls();
-    let (add, remove): (&[Acl], &[Acl]) = match adds {
-        true => (&acls, &[]),
-        false => {
-            let existing = admin.list_acls().await?;
-            if let Some(missing) = acls.iter().find(|acl| !existing.contains(acl)) {
-                let message = format!(
-                    "{} {} {}",
-                    missing.user,
-                    missing.operation.as_str(),
-                    resource_pattern(missing)
-                );
-                return Err(Failure::failed(format!("no such ACL: {message}"))
-                    .next("List ACLs with `timberline acl list`."));
-            }
-            (&[], &acls)
-        }
-    };
-    admin.alter_acls(add, remove).await?;
-    let values: Vec<Value> = acls.iter().map(value).collect();
-    print(args.common.output, &values.into(), || table(&acls))
+fn print_acls(common: &AdminArgs, acls: &[Acl]) -> Result<(), Failure> {
+    print(common.output, &acls.iter().map(value).collect(), || {
+        table(acls)
+    })
+}
+
+async fn remove(args: &ChangeArgs) -> Result<(), Failure> {
+    let (admin, acls) = (args.common.admin().await?, args.acls());
+    let existing = admin.list_acls().await?;
+    if let Some(missing) = acls.iter().find(|acl| !existing.contains(acl)) {
+        let message = format!(
+            "no such ACL: {} {} {}",
+            missing.user,
+            missing.operation.as_str(),
+            resource_pattern(missing)
+        );
+        return Err(Failure::failed(message).next("List ACLs with `timberline acl list`."));
+    }
+    admin.alter_acls(&[], &acls).await?;
+    print_acls(&args.common, &acls)
 }
 
 async fn explain(args: &ExplainArgs) -> Result<(), Failure> {

@@ -1,6 +1,7 @@
 //! `timberline cluster`: membership and health.
 
 mod adopt_store;
+pub(crate) mod defaults;
 pub(crate) mod health;
 mod leader_racks;
 mod level;
@@ -31,6 +32,7 @@ enum ClusterCommand {
     Health(health::HealthArgs),
     Brokers(BrokersArgs),
     Racks(RacksArgs),
+    Defaults(defaults::DefaultsArgs),
     LeaderRacks(leader_racks::LeaderRacksArgs),
     Level(level::LevelArgs),
     AdoptStore(adopt_store::AdoptArgs),
@@ -72,6 +74,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<(), Failure> {
         ClusterCommand::Health(args) => health::run(&args).await,
         ClusterCommand::Brokers(args) => brokers(&args.common).await,
         ClusterCommand::Racks(args) => racks(&args.common).await,
+        ClusterCommand::Defaults(args) => defaults::run(args).await,
         ClusterCommand::LeaderRacks(args) => leader_racks::run(args).await,
         ClusterCommand::Level(args) => level::run(args).await,
         ClusterCommand::AdoptStore(args) => adopt_store::run(args).await,

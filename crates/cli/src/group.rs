@@ -1,6 +1,7 @@
 //! `timberline group`: consumer groups, their members, offsets and lag.
 
 mod explain;
+pub(crate) mod guard;
 pub(crate) mod lag;
 mod offsets;
 mod repair;

@@ -27,6 +27,7 @@ use crate::complete::{queues, topics};
 use crate::confirm::confirm_for;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
+use crate::group::guard::ResetGuard;
 use crate::group::print_reset;
 use crate::output::print;
 use crate::output::warn;
@@ -40,7 +41,7 @@ use crate::values::{From, parse_from, parse_point};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  timberline queue create emails --attempts 3 --backoff 1s,10s --dead-letters emails-dead
+  timberline queue create emails
   echo hello | timberline produce emails
   timberline queue work emails -- ./send-email
   timberline queue describe emails
@@ -92,9 +93,8 @@ struct ResetArgs {
     /// Reset only these partitions, separated by commas.
     #[arg(long = "partition", value_name = "N,…", value_delimiter = ',')]
     partitions: Vec<i32>,
-    /// Show the changes without applying them.
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    guard: ResetGuard,
     #[command(flatten)]
     common: AdminArgs,
 }
@@ -174,7 +174,7 @@ async fn topics_of(admin: &Admin, queue: &str, given: Vec<String>) -> Result<Vec
 
 async fn reset(args: ResetArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    let targets = match args.to {
+    let targets: Vec<_> = match args.to {
         Some(to) => {
             let target = |topic| ResetTarget {
                 topic,
@@ -196,29 +196,35 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
         }
     };
     let described = admin.describe_queue(&args.queue).await;
-    if args.dry_run && described.as_ref().is_ok_and(|queue| queue.workers > 0) {
+    if args.guard.dry_run && described.as_ref().is_ok_and(|queue| queue.workers > 0) {
         warn("the reset will fail until the queue's workers have stopped");
     }
     let is_new = described.is_err_and(|error| error.reason() == Some(Reason::UnknownGroup));
-    if is_new && args.dry_run && admin.describe_group(&args.queue, false).await.is_ok() {
+    if is_new && args.guard.dry_run && admin.describe_group(&args.queue, false).await.is_ok() {
         return Err(Failure::failed(format!(
             "`{}` is a consumer group, not a queue",
             args.queue
         )));
     }
-    let outcomes = admin.reset_queue(&args.queue, &targets, args.dry_run).await;
-    let outcomes = outcomes.map_err(failure)?;
+    let topics = BTreeSet::from_iter(targets.iter().map(|target| target.topic.clone()));
+    let reset = async |targets: &[ResetTarget], dry_run| {
+        (admin.reset_queue(&args.queue, targets, dry_run).await).map_err(failure)
+    };
+    let queue = ("queue's name", &*args.queue);
+    let outcomes = args
+        .guard
+        .reset(&args.common, queue, targets, reset)
+        .await?;
     if is_new {
         warn(&format!(
-            "queue {} did not exist, so a reset creates it; without --dead-letters in `timberline queue configure`, it drops failed records",
+            "queue {} did not exist, so a reset creates it",
             args.queue
         ));
     }
-    let topics = Vec::from_iter(targets.into_iter().map(|target| target.topic));
-    scheduled::warn_of_remaining(&admin, &topics).await;
+    scheduled::warn_of_remaining(&admin, &Vec::from_iter(topics)).await;
     // A reset can add a topic to the queue.
     settings::check_for_loop(&admin, &args.queue).await;
-    print_reset(args.common.output, outcomes, args.dry_run)
+    print_reset(args.common.output, outcomes, args.guard.dry_run)
 }
 
 async fn delete(args: DeleteArgs) -> Result<(), Failure> {

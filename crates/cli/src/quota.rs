@@ -56,6 +56,9 @@ struct SetArgs {
     /// Request processing time allowed per second; values above 1s allow more than one thread.
     #[arg(long, value_parser = parse_duration, value_name = "TIME", group = "limit")]
     requests: Option<Duration>,
+    /// Store it although access control is off, in order to turn that on later.
+    #[arg(long)]
+    prepare: bool,
     #[command(flatten)]
     common: AdminArgs,
 }
@@ -117,7 +120,7 @@ fn table(all: &[Quota]) -> String {
 }
 
 pub(crate) async fn run(args: QuotaArgs) -> Result<(), Failure> {
-    let (common, mut quota, keeps) = match args.command {
+    let (common, mut quota, keeps, prepares) = match args.command {
         QuotaCommand::Set(args) => {
             let quota = Quota {
                 produce_bytes: args.produce.map(|size| size as u64),
@@ -125,16 +128,16 @@ pub(crate) async fn run(args: QuotaArgs) -> Result<(), Failure> {
                 request_time: args.requests,
                 ..args.of.quota()
             };
-            (args.common, quota, true)
+            (args.common, quota, true, args.prepare)
         }
-        QuotaCommand::Remove(args) => (args.common, args.of.quota(), false),
+        QuotaCommand::Remove(args) => (args.common, args.of.quota(), false, false),
         QuotaCommand::List(args) => {
             let all = args.common.admin().await?.list_quotas().await?;
             let values: Vec<Value> = all.iter().map(value).collect();
             return print(args.common.output, &values.into(), || table(&all));
         }
     };
-    let admin = common.admin().await?;
+    let admin = common.admin().await?.preparing_access(prepares);
     if keeps {
         // Keep quotas that were not specified.
         let mut known = admin.list_quotas().await?.into_iter();

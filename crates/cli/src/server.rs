@@ -114,6 +114,10 @@ pub(crate) struct ServerArgs {
     #[arg(long, value_name = "HOST:PORT,…")]
     seeds: Option<String>,
 
+    /// Create a cluster although this broker is its only seed, and no other has started. Use it once.
+    #[arg(long, env = "TIMBERLINE_BOOTSTRAP_ALONE", value_parser = clap::builder::FalseyValueParser::new())]
+    bootstrap_alone: bool,
+
     /// Inter-broker listen address [default: 127.0.0.1:7072]; port 0 selects a free port.
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     peer_listen: Option<SocketAddr>,
@@ -215,7 +219,8 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), Failure> {
             .iter()
             .any(|(name, value)| name == "TIMBERLINE_LISTEN__KAFKA" && !value.is_empty());
     let kafka = match args.kafka_environment {
-        true => kafka_environment::translate(&environment, !has_own_listener)
+        true => kafka_environment::check_no_properties("/".as_ref())
+            .and_then(|()| kafka_environment::translate(&environment, !has_own_listener))
             .map_err(|cause| Failure::usage(cause).reason(CONFIG_INVALID))?,
         false => kafka_environment::Translation::default(),
     };
@@ -351,6 +356,7 @@ fn configure(args: &ServerArgs, environment: &[(String, String)]) -> Result<Brok
         }
         _ => config_failure(error),
     })?;
+    config.cluster.bootstrap_alone |= args.bootstrap_alone;
     if let Some(filter) = args
         .log_filter
         .clone()

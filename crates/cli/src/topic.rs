@@ -1,8 +1,8 @@
 //! `timberline topic`.
 
 mod batch;
+mod changes;
 mod replicas;
-mod retention;
 mod show;
 mod skip_lost;
 mod tier;
@@ -13,11 +13,13 @@ use clap::{Args, Subcommand};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use serde_json::{Value, json};
 use timberline_client::{
-    Admin, ConfigChange, NewTopic, Reason, TopicChange, TopicInfo, TopicPreview, TrimTarget,
+    Admin, NewTopic, Reason, TopicChange, TopicInfo, TopicPreview, TrimTarget,
 };
 
 use self::batch::{Report, confirm_all, for_each};
-use self::show::{config_table, config_value, description_table, description_value};
+pub(crate) use self::changes::Changes;
+pub(crate) use self::show::{config_table, config_value};
+use self::show::{description_table, description_value};
 use crate::backup::restore;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
@@ -116,18 +118,8 @@ Examples:
 struct ConfigArgs {
     #[command(flatten)]
     topics: Topics,
-    /// Set a key; repeatable. Durations and sizes may have a unit, such as 7d or 10GiB.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_setting)]
-    set: Vec<(String, String)>,
-    /// Reset a key to its default; repeatable.
-    #[arg(long, value_name = "KEY")]
-    reset: Vec<String>,
-    /// Do not ask for confirmation. Only a terminal is asked, if lower retention would delete records.
-    #[arg(short, long)]
-    yes: bool,
-    /// Validate without making changes.
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    changes: Changes,
     #[command(flatten)]
     common: AdminArgs,
 }
@@ -141,6 +133,9 @@ struct AddPartitionsArgs {
     /// The new total number of partitions.
     #[arg(long, value_parser = clap::value_parser!(i32).range(1..))]
     total: i32,
+    /// Skip the confirmation for a compacted topic.
+    #[arg(short, long)]
+    yes: bool,
     /// Validate without making changes.
     #[arg(long)]
     dry_run: bool,
@@ -370,50 +365,44 @@ async fn describe(args: DescribeArgs) -> Result<(), Failure> {
 }
 
 async fn config(args: ConfigArgs) -> Result<(), Failure> {
-    let admin = args.common.admin().await?;
-    let mut changes: BTreeMap<String, ConfigChange> = BTreeMap::new();
-    let set = args
-        .set
-        .into_iter()
-        .map(|(key, value)| ConfigChange::set(key, value));
-    for change in set.chain(args.reset.into_iter().map(ConfigChange::reset)) {
-        if let Some(twice) = changes.insert(change.key.clone(), change) {
-            return Err(Failure::usage(format!("{} is given twice", twice.key)));
+    let (admin, changes) = (args.common.admin().await?, args.changes.list()?);
+    let (names, change) = (
+        args.topics.resolve(&admin).await?,
+        TopicChange::Configure(&changes),
+    );
+    if !changes.is_empty() {
+        let validate = async |name: &str| admin.alter_config(name, &changes, true).await.map(drop);
+        let affected = changes::destructive(&admin, &names, change, validate).await;
+        if args.changes.asks() {
+            let cluster = args.common.client.cluster_name();
+            confirm_all(
+                &admin,
+                &cluster,
+                &affected,
+                "permanently delete these records",
+            )
+            .await?;
         }
-    }
-    let changes: Vec<_> = changes.into_values().collect();
-    let names = args.topics.resolve(&admin).await?;
-    if !args.dry_run && !args.yes {
-        retention::confirm(&admin, &args.common.client.cluster_name(), &names, &changes).await?;
     }
     for_each(
         &names,
         args.topics.is_single(),
         args.common.output,
         async |name| {
-            let before = match args.dry_run || changes.is_empty() {
-                true => Vec::new(),
-                // The change reports the errors.
-                false => admin.describe_config(name).await.unwrap_or_default(),
-            };
             let mut entries = match changes.is_empty() {
                 true => admin.describe_config(name).await?,
-                false => admin.alter_config(name, &changes, args.dry_run).await?,
+                false => {
+                    admin
+                        .alter_config(name, &changes, args.changes.dry_run)
+                        .await?
+                }
             };
-            retention::Lowered::between(&before, &entries).warn(name, "now deletes");
-            if args.dry_run && !changes.is_empty() {
-                entries = preview(&admin, name, TopicChange::Configure(&changes))
-                    .await?
-                    .config;
+            let planned = args.changes.planned(&changes);
+            if planned.is_some() {
+                entries = admin.preview_topic_change(name, change).await?.config;
             }
-            let planned = |change: &ConfigChange| match &change.value {
-                Some(value) => format!("would set {}={value}\n", change.key),
-                None => format!("would reset {}\n", change.key),
-            };
-            let text = match args.dry_run && !changes.is_empty() {
-                true => changes.iter().map(planned).collect(),
-                false => config_table(&entries, args.common.output.is_wide()),
-            };
+            let text =
+                planned.unwrap_or_else(|| config_table(&entries, args.common.output.is_wide()));
             Ok(Report::new(config_value(&entries), text).nested_in("config"))
         },
     )
@@ -437,14 +426,18 @@ async fn preview(
 async fn add_partitions(args: AddPartitionsArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
     let names = args.topics.resolve(&admin).await?;
+    let validate = async |name: &str| admin.add_partitions(name, args.total, true).await.map(drop);
+    let affected = changes::destructive(&admin, &names, TopicChange::AddPartitions, validate).await;
+    if !args.dry_run && !args.yes {
+        let cluster = args.common.client.cluster_name();
+        confirm_all(&admin, &cluster, &affected, "move keys to other partitions").await?;
+    }
     for_each(
         &names,
         args.topics.is_single(),
         args.common.output,
         async |name| {
             let info = admin.add_partitions(name, args.total, args.dry_run).await?;
-            // The change has succeeded, even if its warnings are unavailable.
-            let _ = preview(&admin, name, TopicChange::AddPartitions).await;
             let has = if args.dry_run { "would have" } else { "has" };
             let text = format!("{name} {has} {}\n", count(args.total, "partition"));
             let mut value = topic_value(&if args.dry_run {

@@ -43,6 +43,9 @@ struct CreateArgs {
     /// Take the password from the first line of standard input.
     #[arg(long)]
     password_stdin: bool,
+    /// Store it although access control is off, in order to turn that on later.
+    #[arg(long)]
+    prepare: bool,
     #[command(flatten)]
     common: AdminArgs,
 }
@@ -98,7 +101,7 @@ async fn create(args: CreateArgs) -> Result<(), Failure> {
             Some(characters.take(PASSWORD_CHARS).collect::<String>())
         }
     };
-    let admin = args.common.admin().await?;
+    let admin = args.common.admin().await?.preparing_access(args.prepare);
     let password = generated.as_ref().unwrap_or(&input);
     admin.set_password(&args.name, password).await?;
     let value = json!({ "user": args.name, "password": generated });

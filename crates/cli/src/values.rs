@@ -206,6 +206,30 @@ impl From {
     }
 }
 
+/// The flags that choose an isolation level.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct IsolationArgs {
+    /// Omit aborted transactions, and stop before open ones [default].
+    #[arg(long, conflicts_with = "uncommitted")]
+    committed: bool,
+    /// Treat the records of aborted and open transactions like all others.
+    #[arg(long)]
+    uncommitted: bool,
+}
+
+impl IsolationArgs {
+    pub(crate) fn is_committed(self) -> bool {
+        !self.uncommitted
+    }
+
+    pub(crate) fn level(self) -> timberline_client::Isolation {
+        match self.is_committed() {
+            true => timberline_client::Isolation::ReadCommitted,
+            false => timberline_client::Isolation::ReadUncommitted,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,7 +5,9 @@
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-use timberline_client::{Admin, Client, Error, Isolation, Position, Reason, RoleState, TopicInfo};
+use timberline_client::{
+    Admin, Client, Error, Isolation, Position, Reason, RoleState, TopicInfo, TopicPartition,
+};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -165,23 +167,26 @@ pub(crate) async fn transaction_note(
     })
 }
 
+/// Describes the transaction that is known to be open on a partition.
+pub(crate) async fn describe_open(client: &Client, topic: &str, partition: i32) -> String {
+    let is_selected = |name: &str, number| name == topic && number == partition;
+    let open = open_transaction(&client.admin(), is_selected).await;
+    open.unwrap_or_else(|| format!("a transaction is open on {topic}/{partition}"))
+}
+
 /// Reports once that a read-committed consumer has to wait for a long transaction.
 pub(crate) fn watch_transactions(client: &Client, topic: &str, partitions: &[i32]) -> Watch {
     let (client, topic, partitions) = (client.clone(), topic.to_owned(), partitions.to_vec());
     let task = tokio::spawn(async move {
         let (mut before, mut reported) = (None, None);
         loop {
+            tokio::time::sleep(WARN_AFTER / 2).await;
             let blocked = first_unstable(&client, &topic, &partitions).await;
             if let Some((number, offset)) = blocked
                 && blocked == before
                 && blocked != reported
             {
-                let open = open_transaction(&client.admin(), |name, partition| {
-                    name == topic && partition == number
-                })
-                .await;
-                let open =
-                    open.unwrap_or_else(|| format!("a transaction is open on {topic}/{number}"));
+                let open = describe_open(&client, &topic, number).await;
                 let _ = writeln!(
                     io::stderr(),
                     "waiting: {open}; records from offset {offset} become readable when it ends"
@@ -189,7 +194,6 @@ pub(crate) fn watch_transactions(client: &Client, topic: &str, partitions: &[i32
                 reported = blocked;
             }
             before = blocked;
-            tokio::time::sleep(WARN_AFTER).await;
         }
     });
     Watch { task }
@@ -198,10 +202,9 @@ pub(crate) fn watch_transactions(client: &Client, topic: &str, partitions: &[i32
 /// Refuses to wait for a transaction on a former primary, where it never ends.
 pub(crate) async fn check_transactions_can_end(
     client: &Client,
-    topic: &str,
-    partitions: &[i32],
+    open: Option<(&TopicPartition, i64)>,
 ) -> Result<(), Failure> {
-    let Some((number, offset)) = first_unstable(client, topic, partitions).await else {
+    let Some((partition, offset)) = open else {
         return Ok(());
     };
     let role = client.admin().describe_role().await;
@@ -209,7 +212,7 @@ pub(crate) async fn check_transactions_can_end(
         return Ok(());
     }
     let cause = format!(
-        "the transaction at offset {offset} of {topic}/{number} never ends, because this cluster is no longer the primary"
+        "the transaction at offset {offset} of {partition} never ends, because this cluster is no longer the primary"
     );
     Err(Failure::failed(cause)
         .reason(Reason::WrongRole.as_str())

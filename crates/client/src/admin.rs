@@ -86,6 +86,7 @@ pub use transactions::{TransactionList, TransactionPhase, TransactionSummary};
 #[derive(Clone, Debug)]
 pub struct Admin {
     pub(crate) client: Client,
+    prepares_access: bool,
 }
 
 /// Where to trim a partition.
@@ -104,11 +105,15 @@ impl Admin {
     pub fn with_isolation(&self, isolation: Isolation) -> Admin {
         Admin {
             client: self.client.with_isolation(isolation),
+            ..*self
         }
     }
 
     pub(crate) fn new(client: Client) -> Admin {
-        Admin { client }
+        Admin {
+            client,
+            prepares_access: false,
+        }
     }
 
     /// Creates a topic, or only validates the request.

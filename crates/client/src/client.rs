@@ -163,6 +163,14 @@ impl Client {
         Ok(self.topic(topic).await?.info.clone())
     }
 
+    /// Like [`Client::metadata`], but always asks a broker.
+    ///
+    /// # Errors
+    /// As for [`Client::metadata`].
+    pub async fn refresh_metadata(&self, topic: &str) -> Result<TopicInfo> {
+        Ok(self.fetch_topic(topic).await?.info.clone())
+    }
+
     /// Fetches the current broker list.
     ///
     /// Cancel-safe.

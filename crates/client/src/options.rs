@@ -326,9 +326,9 @@ impl ProducerOptions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
     /// All records below the high watermark, including open and aborted transactions.
-    #[default]
     ReadUncommitted,
     /// Only non-transactional records and records of committed transactions.
+    #[default]
     ReadCommitted,
 }
 
@@ -355,7 +355,7 @@ pub struct ConsumerOptions {
     /// The maximum size of the batches in one broker message, in bytes. A larger batch is sent in
     /// its own message. Default 1 MiB.
     pub max_response_bytes: usize,
-    /// The transaction isolation level. Default: read uncommitted.
+    /// The transaction isolation level. Default: read committed.
     pub isolation: Isolation,
     /// The policy for an out-of-range position. Default: return an error.
     pub offset_reset: OffsetReset,

@@ -254,6 +254,8 @@ pub enum ConfigSource {
     Broker,
     /// Set on the topic.
     Topic,
+    /// A default for topics that an administrator has set.
+    Cluster,
 }
 
 /// A configuration key and its effective value.
@@ -451,6 +453,7 @@ impl From<v1::ConfigEntry> for ConfigEntry {
             v1::ConfigSource::Default => ConfigSource::Default,
             v1::ConfigSource::Broker => ConfigSource::Broker,
             v1::ConfigSource::Topic => ConfigSource::Topic,
+            v1::ConfigSource::Cluster => ConfigSource::Cluster,
         };
         ConfigEntry {
             key: entry.key,

@@ -28,7 +28,8 @@ impl Mirror {
     /// # Errors
     /// A request to either cluster fails.
     pub async fn copy_access(&mut self, writes: bool) -> Result<Vec<String>, Error> {
-        let admin = self.client.admin();
+        // The target usually gets its ACLs before it enforces them.
+        let admin = self.client.admin().preparing_access(true);
         let mut notes = Vec::new();
         let mut named = BTreeSet::new();
         let acls = items_or_empty("ACLs", self.source.acls().await, &mut notes)?;

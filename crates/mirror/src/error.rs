@@ -56,6 +56,11 @@ pub enum Error {
     /// The source and the target are the same cluster.
     #[error("the source and the target are the same cluster")]
     SameCluster,
+    /// All topics were requested, but the source may not show all of them.
+    #[error(
+        "the source's ACLs may hide topics from this user, and those would be omitted; allow it to describe all topics, or name the topics with --topic"
+    )]
+    HiddenTopics,
     /// A requested topic does not exist in the source.
     #[error("the source cluster has no topic {topic}")]
     NoTopic {

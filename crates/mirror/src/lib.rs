@@ -19,6 +19,7 @@
 #![forbid(unsafe_code)]
 
 mod access;
+mod ages;
 mod commit;
 mod copy;
 mod deletion_watch;

@@ -103,6 +103,8 @@ pub(crate) struct Partition {
     pub(crate) source_error: Option<i16>,
     pub(crate) halted: Option<Halt>,
     has_future_timestamps: bool,
+    /// Whether records with old timestamps were read since the target was told to keep their ages.
+    pub(crate) has_old_records: bool,
     /// The notes that are not reported yet.
     notes: Vec<String>,
     /// The number of notes in this pass, including reported and omitted ones.
@@ -146,6 +148,7 @@ impl Partition {
             source_error: None,
             halted: None,
             has_future_timestamps: false,
+            has_old_records: false,
             notes: Vec::new(),
             note_count: 0,
         }
@@ -257,11 +260,13 @@ impl Partition {
         self.copy_renumbered(parts, target).await
     }
 
-    /// Warns once of future timestamps, which Kafka's retention follows and the target's does not.
+    /// Notes old timestamps. Warns once of future ones, which Kafka's retention follows and the target's does not.
     fn check_timestamps(&mut self, parts: &[DecodedBatch]) {
         let limit = (SystemTime::now() + CLOCK_TOLERANCE).duration_since(UNIX_EPOCH);
         let limit_ms = limit.unwrap_or_default().as_millis() as i64;
         let mut records = parts.iter().flat_map(|part| part.records.iter().flatten());
+        let old = 0..limit_ms - 2 * CLOCK_TOLERANCE.as_millis() as i64;
+        self.has_old_records |= (records.clone()).any(|record| old.contains(&record.timestamp));
         if !self.has_future_timestamps
             && let Some(record) = records.find(|record| record.timestamp > limit_ms)
         {

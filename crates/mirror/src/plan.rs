@@ -74,7 +74,7 @@ impl Mirror {
     /// A request to either cluster fails.
     pub async fn plan(&mut self) -> Result<Plan, Error> {
         let view = self.source.fetch_metadata().await?;
-        self.check_requested_topics(&view)?;
+        self.check_requested_topics(&view).await?;
         let omitted = self.omitted_delays(&view).await?;
         self.notes.extend(omitted);
         self.note_size_limit(&view).await;

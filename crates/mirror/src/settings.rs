@@ -430,23 +430,12 @@ pub(crate) fn alterations(target: &[ConfigEntry]) -> Vec<String> {
 /// Warns of retention that a source topic inherits from its brokers, if the target's default keeps
 /// fewer records. Without the target's entries, Timberline's own defaults are assumed.
 pub(crate) fn shorter_defaults(source: &[Setting], target: &[ConfigEntry]) -> Vec<String> {
-    const DECLARE: &str = "declare it for the topic";
-    // The policy to which a key applies, the key, its default and the remedy.
-    const LIMITS: [(&str, &str, &str, &str); 4] = [
-        (
-            DELETE,
-            "retention.bytes",
-            "-1",
-            "raise log.retention_bytes on the target's brokers",
-        ),
-        (
-            DELETE,
-            "retention.ms",
-            "604800000",
-            "raise log.retention_time on the target's brokers",
-        ),
-        (COMPACT, "delete.retention.ms", "86400000", DECLARE),
-        (COMPACT, "min.compaction.lag.ms", "0", DECLARE),
+    // The policy to which a key applies, the key, and its default.
+    const LIMITS: [(&str, &str, &str); 4] = [
+        (DELETE, "retention.bytes", "-1"),
+        (DELETE, "retention.ms", "604800000"),
+        (COMPACT, "delete.retention.ms", "86400000"),
+        (COMPACT, "min.compaction.lag.ms", "0"),
     ];
     const RISK: &str = "A tool that removes undeclared topic settings, such as Terraform or Strimzi, would then delete records";
     let inherited =
@@ -464,7 +453,7 @@ pub(crate) fn shorter_defaults(source: &[Setting], target: &[ConfigEntry]) -> Ve
     let limits = LIMITS
         .into_iter()
         .filter(|(of, key, ..)| policy.contains(of) && applies(*key));
-    let notes = limits.filter_map(|(_, key, built_in, remedy)| {
+    let notes = limits.filter_map(|(_, key, built_in)| {
         let entry = target.iter().find(|entry| entry.key == key);
         let default = entry.map_or(built_in, |entry| &entry.default_value);
         let item = inherited(key).filter(|item| !item.is_same(default))?;
@@ -476,7 +465,7 @@ pub(crate) fn shorter_defaults(source: &[Setting], target: &[ConfigEntry]) -> Ve
         };
         (limit(default) < limit(&item.value)).then(|| {
             format!(
-                "{key}={} {origin} is {default}. {RISK}: {remedy}",
+                "{key}={} {origin} is {default}. {RISK}: declare it for the topic, or raise the default with `timberline cluster defaults --set`",
                 item.value
             )
         })

@@ -44,7 +44,7 @@ impl Mirror {
     /// Creates topics that are new in the source and resumes existing copies.
     pub(crate) async fn sync_topics(&mut self, view: &SourceMetadata) -> Result<(), Error> {
         if !self.startup_checks_done {
-            self.check_requested_topics(view)?;
+            self.check_requested_topics(view).await?;
             self.note_omitted_delays(view).await?;
             self.note_size_limit(view).await;
             self.await_stable_ends(&self.recently_copied().await?)
@@ -94,6 +94,7 @@ impl Mirror {
         }
         if self.settings_fetched_at.elapsed() >= SETTINGS_INTERVAL {
             self.sync_settings(view).await?;
+            self.keep_ages().await?;
             self.settings_fetched_at = Instant::now();
         }
         self.notes.extend(self.differences.take());
@@ -112,6 +113,7 @@ impl Mirror {
     pub(crate) async fn sync_final_settings(&mut self, view: &SourceMetadata) -> Result<(), Error> {
         self.note_omitted_delays(view).await?;
         self.sync_settings(view).await?;
+        self.keep_ages().await?;
         self.notes.extend(self.differences.take());
         Ok(())
     }
@@ -193,7 +195,18 @@ impl Mirror {
     }
 
     /// Checks that the requested topics exist in the source.
-    pub(crate) fn check_requested_topics(&mut self, view: &SourceMetadata) -> Result<(), Error> {
+    pub(crate) async fn check_requested_topics(
+        &mut self,
+        view: &SourceMetadata,
+    ) -> Result<(), Error> {
+        let has_pattern = self.options.topics.iter().any(|named| named.contains('*'));
+        if (has_pattern || self.options.topics.is_empty()) && self.source.may_hide_topics().await? {
+            if !has_pattern {
+                return Err(Error::HiddenTopics);
+            }
+            let note = "patterns match only the topics that the source's ACLs show to this user";
+            self.notes.push(note.to_owned());
+        }
         for pattern in &self.options.exclude {
             let mut names = view.topics.keys();
             if !names.any(|name| crate::options::matches_pattern(pattern, name)) {

@@ -58,3 +58,7 @@ pub const LEADER_RACKS_LEVEL: u32 = 20;
 
 /// The level from which a cluster can have or be a standby.
 pub const STANDBY_LEVEL: u32 = 21;
+
+/// The level from which the defaults for topics can be changed at run time, and a restore records the
+/// ages of the records that it replays.
+pub const TOPIC_DEFAULTS_LEVEL: u32 = 22;

@@ -63,6 +63,12 @@ pub trait Calls: Sync {
     /// A topic's `retention.ms`, or the default if it is missing. `None` if it is unlimited or unknown.
     fn retention_ms(&self, topic: &str) -> Option<u64>;
 
+    /// Whether the cluster has a default `cleanup.policy` for new topics.
+    fn has_default_policy(&self) -> bool;
+
+    /// Gives a queue Timberline's default back-off instead of Kafka's, if the caller may change the queue.
+    fn mark_native<'a>(&'a self, queue: &'a str) -> BoxFuture<'a, Result<(), ApiError>>;
+
     /// The queues that have this dead-letter topic, with `None` for each that the caller may not see.
     fn dead_letter_sources<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Vec<Option<String>>>;
 }

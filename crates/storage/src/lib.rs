@@ -56,7 +56,7 @@ pub use crate::compaction::plan_compaction;
 pub use crate::entries::FramesOutcome;
 pub use crate::entries::replay::EntryRef;
 pub use crate::error::FrameFault;
-pub use crate::files::age::is_expired;
+pub use crate::files::age::{Inherited, Times};
 pub use crate::files::descriptors::{next_descriptor, raise_limit};
 pub use crate::files::policy::Admission;
 pub use crate::files::space::DiskSpace;

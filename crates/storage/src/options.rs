@@ -162,11 +162,10 @@ pub struct LogConfig {
     /// Segments with records below this offset do not count towards `retention_bytes` until
     /// compaction has passed it. A restored log has values that its source had already removed.
     pub superseded_below: i64,
-    /// Segments are deleted this many ms after their newest record timestamp or last append,
-    /// whichever is earlier. `None` means never.
+    /// Segments are deleted this many ms after the append of their last batch. `None` means never.
     pub retention_ms: Option<u64>,
-    /// If set, `retention_ms` deletes no segment sooner than this after its last append.
-    pub retention_min_ms: Option<u64>,
+    /// The records that are older than their append.
+    pub inherited: crate::Inherited,
     /// Whether readers get records only after a delay; see [`crate::RaftLog::removable_below`].
     pub is_delayed: bool,
     /// Producers idle for this many ms expire when a segment is sealed.
@@ -189,7 +188,7 @@ impl Default for LogConfig {
             segment_ms: 7 * 24 * 3_600_000,
             retention_bytes: None,
             superseded_below: 0,
-            retention_min_ms: None,
+            inherited: crate::Inherited::default(),
             is_delayed: false,
             retention_ms: Some(7 * 24 * 3_600_000),
             producer_expiry_ms: 24 * 3_600_000,

@@ -64,8 +64,6 @@ pub struct Policy {
     pub retention_bytes: Option<u64>,
     /// The age of the records in both tiers.
     pub retention_ms: Option<u64>,
-    /// As [`timberline_storage::LogConfig::retention_min_ms`].
-    pub retention_min_ms: Option<u64>,
 }
 
 /// A change of the pointer.

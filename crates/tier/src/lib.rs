@@ -5,6 +5,7 @@
 //! leader     what a partition's leader does: expire, evict, upload, copy, repair, sweep
 //! history    lookups across both tiers
 //! remote     reads of one partition's objects
+//! local      a replica's own copy of restored objects
 //! manifest   the list of a partition's segment objects
 //! bucket     one cluster's objects, with the caches
 //! cache      blocks on local disk, and their downloads
@@ -33,6 +34,7 @@ mod error;
 mod format;
 mod history;
 mod leader;
+mod local;
 mod manifest;
 mod remote;
 mod runtime;
@@ -46,6 +48,7 @@ pub use error::{Error, Flaw, OpenError, Result};
 pub use format::Origin;
 pub use history::{History, TimeLookup};
 pub use leader::{Horizon, Leader, Policy, Step};
+pub use local::LocalCopy;
 pub use remote::{Fetched, Remote, Verified};
 pub use store::check::{Check, Checker};
 pub use store::credentials::Credentials;

@@ -272,11 +272,7 @@ impl Objects {
             uploaded: root.rows.last().map_or(0, |row| row.next),
             ..pointer
         };
-        let manifest = Manifest {
-            objects: self.clone(),
-            root: Arc::new(root),
-            source: Source::Cache,
-        };
+        let manifest = Manifest::of(self, &Arc::new(root));
         manifest.with_totals(pointer).await
     }
 }
@@ -289,6 +285,15 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
+    /// A manifest of rows that no pointer refers to.
+    pub(crate) fn of(objects: &Objects, root: &Arc<Rows>) -> Manifest {
+        Manifest {
+            objects: objects.clone(),
+            root: Arc::clone(root),
+            source: Source::Cache,
+        }
+    }
+
     /// See [`Rows::purged_below`].
     pub(crate) fn purged_below(&self) -> i64 {
         self.root.purged_below

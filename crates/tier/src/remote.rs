@@ -17,7 +17,8 @@ use crate::bucket::{Bucket, Source};
 use crate::cache::{BlockCache, RUN_BLOCKS_MAX};
 use crate::damage::{Damage, KnownDamage};
 use crate::error::{Error, Result};
-use crate::format::{AbortedRow, Kind, Origin, Row, frames};
+use crate::format::{AbortedRow, Kind, Origin, Row, Rows, frames};
+use crate::local::LocalCopy;
 use crate::manifest::{Manifest, Objects, Segment};
 
 /// One call of [`Remote::verify`] ends after this many objects or downloaded bytes.
@@ -105,6 +106,17 @@ pub struct Remote {
     pub(crate) log: Arc<RaftLog>,
     /// The pointer with which a restored log started.
     pub(crate) source: Option<TierPointer>,
+    medium: Medium,
+}
+
+/// Where a [`Remote`] reads.
+#[derive(Clone)]
+enum Medium {
+    Store,
+    /// The store, for offsets that the copy lacks.
+    CopyOrStore(Arc<LocalCopy>),
+    /// Only a copy, which has these rows.
+    Copy(Arc<Rows>),
 }
 
 /// The uploaded records as of one pointer.
@@ -122,6 +134,7 @@ impl Remote {
             objects: Objects::new(bucket, log),
             log: Arc::clone(log),
             source: None,
+            medium: Medium::Store,
         }
     }
 
@@ -139,7 +152,60 @@ impl Remote {
             objects: Objects::new(bucket, log).with_origins(origins)?,
             log: Arc::clone(log),
             source,
+            medium: Medium::Store,
         })
+    }
+
+    /// Makes reads prefer the replica's own copy, if it has one.
+    #[must_use]
+    pub fn with_copy(self, copy: Option<Arc<LocalCopy>>) -> Remote {
+        let medium = copy.map_or(Medium::Store, Medium::CopyOrStore);
+        Remote { medium, ..self }
+    }
+
+    /// Performs one step towards a copy that has exactly the evicted records, within `room_bytes`.
+    ///
+    /// # Errors
+    /// The step made no progress.
+    pub async fn download(&self, room_bytes: u64) -> Result<()> {
+        let Medium::CopyOrStore(copy) = &self.medium else {
+            return Err(Error::Unavailable("the replica has no copy".into()));
+        };
+        // In this order, the pointer covers the offsets.
+        let end = self.log.segments().local_start();
+        let pointer = self.log.tier().pointer;
+        let offsets = self.log.segments().log_start()..end;
+        let missing = copy.missing(offsets.clone());
+        let updated = copy.update(&self.objects, &pointer, offsets.clone(), room_bytes);
+        self.checked(updated).await?;
+        let is_stuck = !missing.is_empty() && copy.missing(offsets) == missing;
+        (!is_stuck).ok_or_else(|| Error::Unavailable("the records are not uploaded".into()))
+    }
+
+    /// Runs a lookup among `offsets` in the copy if that can serve it, and otherwise in the store.
+    async fn anywhere<T, F: Future<Output = Result<T>>>(
+        &self,
+        offsets: Range<i64>,
+        lookup: impl Fn(Remote) -> F,
+    ) -> Result<T> {
+        if let Medium::CopyOrStore(copy) = &self.medium
+            && let Some((objects, rows)) = copy.covering(offsets)
+        {
+            let local = Remote {
+                objects,
+                medium: Medium::Copy(rows),
+                ..self.clone()
+            };
+            match lookup(local).await {
+                Err(error @ Error::Damaged { from, to, .. }) => {
+                    tracing::warn!(%error, "a downloaded object is damaged, and is downloaded again");
+                    copy.forget(from..to);
+                }
+                Err(Error::Unavailable(_)) => {}
+                found => return found,
+            }
+        }
+        self.checked(lookup(self.clone())).await
     }
 
     async fn view(&self, source: Source) -> Result<View> {
@@ -147,7 +213,10 @@ impl Remote {
         let pointer = self.log.tier().pointer;
         let offsets = self.log.segments().log_start()..pointer.uploaded;
         Ok(View {
-            manifest: self.objects.manifest(&pointer, source).await?,
+            manifest: match &self.medium {
+                Medium::Copy(rows) => Manifest::of(&self.objects, rows),
+                _ => self.objects.manifest(&pointer, source).await?,
+            },
             pointer,
             offsets,
         })
@@ -259,10 +328,14 @@ impl Remote {
     pub async fn read(&self, offset: i64, read_ahead: bool) -> Result<Fetched> {
         // A Kafka client cannot be moved past offsets without records, so it would never reach a
         // later block.
-        let mut fetched = self.checked(self.read_block(offset, read_ahead)).await?;
+        let read = |at: i64| {
+            let block =
+                move |remote: Remote| async move { remote.read_block(at, read_ahead).await };
+            self.anywhere(at..at.saturating_add(1), block)
+        };
+        let mut fetched = read(offset).await?;
         while !fetched.has_records() && fetched.offsets.end < self.log.segments().local_start() {
-            let next = self.read_block(fetched.offsets.end, read_ahead);
-            fetched = self.checked(next).await?;
+            fetched = read(fetched.offsets.end).await?;
             fetched.offsets.start = offset;
         }
         Ok(fetched)
@@ -407,24 +480,34 @@ impl Remote {
         time_ms: i64,
         end: i64,
     ) -> Result<Option<(i64, i64)>> {
-        self.checked(self.search(
-            end,
-            |max_timestamp, _| max_timestamp >= time_ms,
-            |header, batch, log_start| Ok(header.find_time(batch, log_start, time_ms)?),
-        ))
-        .await
+        let search = |remote: Remote| async move {
+            let found = remote.search(
+                end,
+                |max_timestamp, _| max_timestamp >= time_ms,
+                |header, batch, log_start| Ok(header.find_time(batch, log_start, time_ms)?),
+            );
+            found.await
+        };
+        self.anywhere(self.retained_below(end), search).await
+    }
+
+    fn retained_below(&self, end: i64) -> Range<i64> {
+        self.log.segments().log_start()..end
     }
 
     /// The offset of the first batch below `end` with a term after `term`.
     pub(crate) async fn first_offset_after(&self, term: u64, end: i64) -> Result<Option<i64>> {
-        let found = self.checked(self.search(
-            end,
-            |_, last_term| last_term > term,
-            |header, _, log_start| {
-                Ok((header.term > term).then_some(header.base_offset.max(log_start)))
-            },
-        ));
-        match found.await {
+        let search = |remote: Remote| async move {
+            let found = remote.search(
+                end,
+                |_, last_term| last_term > term,
+                |header, _, log_start| {
+                    Ok((header.term > term).then_some(header.base_offset.max(log_start)))
+                },
+            );
+            found.await
+        };
+        match self.anywhere(self.retained_below(end), search).await {
             // The term ends among the damaged offsets, so readers of other offsets need no more.
             Err(Error::Damaged { to, .. }) => Ok(Some(to.min(end))),
             found => found,
@@ -433,8 +516,8 @@ impl Remote {
 
     /// The largest timestamp of the retained records in the objects that begin below `end`.
     pub(crate) async fn max_timestamp(&self, end: i64) -> Result<Option<i64>> {
-        self.checked(async {
-            let view = self.view(Source::Cache).await?;
+        self.anywhere(self.retained_below(end), |remote| async move {
+            let view = remote.view(Source::Cache).await?;
             let rows = view
                 .manifest
                 .slice(view.offsets.start..view.offsets.end.min(end))
@@ -448,11 +531,12 @@ impl Remote {
             // that has it is read.
             for floor in [first.max_timestamp, i64::MIN] {
                 let may_contain = |largest, _| largest >= floor && largest > max.load(Relaxed);
-                self.search(first.next, may_contain, |header, batch, log_start| {
-                    max.fetch_max(header.max_timestamp_from(batch, log_start)?, Relaxed);
-                    Ok(None::<()>)
-                })
-                .await?;
+                remote
+                    .search(first.next, may_contain, |header, batch, log_start| {
+                        max.fetch_max(header.max_timestamp_from(batch, log_start)?, Relaxed);
+                        Ok(None::<()>)
+                    })
+                    .await?;
             }
             Ok(Some(max.into_inner()).filter(|max| *max > i64::MIN))
         })

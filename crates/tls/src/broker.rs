@@ -22,7 +22,7 @@ use tokio_rustls::{Accept, TlsAcceptor};
 use crate::files::{self, CertificateIdentity, Stamp};
 use crate::optional_auth::DeferredVerifier;
 use crate::peers::PeerNames;
-use crate::{ClientTls, Error, provider};
+use crate::{ClientTls, Error, Outgoing, provider};
 
 /// Whether the broker requests client certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,6 +51,8 @@ pub struct BrokerFiles {
     pub hosts: Vec<String>,
     /// The names of the brokers' certificates. If empty, they depend on the first one loaded.
     pub peer_names: Vec<String>,
+    /// Whether other brokers must use TLS.
+    pub requires_peers: bool,
     /// Whether the broker presents its certificate as a client, to its peers or for the canary.
     pub is_client: bool,
 }
@@ -136,7 +138,7 @@ impl BrokerTls {
     /// [`Error`], also if the configured names exclude the broker's own certificate.
     pub fn load(files: BrokerFiles) -> Result<BrokerTls, Error> {
         let (stamps, loaded) = (files.stamps(), Loaded::of(&files)?);
-        let peers = PeerNames::new(&files.peer_names, &loaded.identity);
+        let peers = PeerNames::new(&files.peer_names, &loaded.identity, files.requires_peers);
         if !files.peer_names.is_empty() {
             loaded.check_as_peer(&files, &peers)?;
         }
@@ -278,6 +280,25 @@ impl BrokerTls {
                 is_broker: checked.is_ok(),
             })),
         }
+    }
+
+    /// Connects to the address of a seed or a registered broker, whose certificate then counts as a
+    /// broker's unless the names are configured.
+    ///
+    /// # Errors
+    /// Those of [`ClientTls::shake_hands`].
+    pub async fn call_peer(
+        &self,
+        address: &str,
+        socket: TcpStream,
+    ) -> io::Result<Outgoing<TcpStream>> {
+        let stream = self.caller().shake_hands(address, socket).await?;
+        if let Outgoing::Tls(tls) = &stream
+            && let Some([certificate, ..]) = tls.get_ref().1.peer_certificates()
+        {
+            (self.peers).record(address, CertificateIdentity::of(certificate));
+        }
+        Ok(stream)
     }
 
     /// The configuration for outgoing connections, which presents this broker's certificate.
@@ -470,6 +491,7 @@ mod tests {
                 clients: ClientAuth::No,
                 hosts: Vec::new(),
                 peer_names: Vec::new(),
+                requires_peers: true,
                 is_client: false,
             });
             assert_eq!(tls.unwrap().excludes_servers(), excludes);
@@ -507,6 +529,7 @@ mod tests {
                 clients: ClientAuth::No,
                 hosts: Vec::new(),
                 peer_names: names.iter().map(ToString::to_string).collect(),
+                requires_peers: true,
                 is_client,
             })
         };
@@ -559,6 +582,7 @@ mod tests {
             clients: ClientAuth::No,
             hosts: vec!["broker.example".to_owned()],
             peer_names: Vec::new(),
+            requires_peers: true,
             is_client: false,
         });
         let tls = tls.unwrap();

@@ -179,6 +179,8 @@ pub(crate) struct CertificateIdentity {
     pub(crate) name: Option<Arc<str>>,
     /// The DNS names among the subject alternative names.
     pub(crate) dns_names: Vec<String>,
+    /// The IP addresses among them.
+    pub(crate) addresses: Vec<Vec<u8>>,
     /// Whether the extended key usage includes serverAuth.
     pub(crate) is_server: bool,
 }
@@ -195,6 +197,10 @@ impl CertificateIdentity {
         let uses = parsed.and_then(|parsed| parsed.extended_key_usage().ok().flatten());
         let others = parsed.and_then(|parsed| parsed.subject_alternative_name().ok().flatten());
         let others = others.iter().flat_map(|names| &names.value.general_names);
+        let addresses = others.clone().filter_map(|name| match name {
+            x509_parser::extensions::GeneralName::IPAddress(bytes) => Some(bytes.to_vec()),
+            _ => None,
+        });
         let dns_names = others.filter_map(|name| match name {
             x509_parser::extensions::GeneralName::DNSName(name) => Some((*name).to_owned()),
             _ => None,
@@ -202,6 +208,7 @@ impl CertificateIdentity {
         CertificateIdentity {
             name,
             dns_names: dns_names.collect(),
+            addresses: addresses.collect(),
             is_server: uses.is_some_and(|uses| uses.value.server_auth),
         }
     }

@@ -114,7 +114,7 @@ impl<'a, O> Runner<'a, O> {
             )
         };
         let task = Task::open(&shared.setup, ledger, start, io, recorder)?;
-        let fetch = ConsumerOptions::default().isolation(Isolation::ReadCommitted);
+        let fetch = ConsumerOptions::default();
         let mut consumer =
             io.wait_running(member.client.consumer(fetch.prefetch_bytes(PREFETCH_BYTES)))??;
         io.wait_running(consumer.assign(

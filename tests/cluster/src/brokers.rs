@@ -18,7 +18,11 @@ impl Cluster {
     /// Configures `count` seeds without starting them, with IDs from 1 and one rack each.
     pub fn of(count: i32) -> Cluster {
         let seeds: Vec<String> = (0..count).map(|_| free_peer()).collect();
-        let member = |id: i32| Member::new(id, &rack(id), &seeds[id as usize - 1], &seeds);
+        let member = |id: i32| {
+            let mut member = Member::new(id, &rack(id), &seeds[id as usize - 1], &seeds);
+            member.config.cluster.bootstrap_alone = count == 1;
+            member
+        };
         let members = (1..=count).map(|id| (id, member(id))).collect();
         Cluster { seeds, members }
     }

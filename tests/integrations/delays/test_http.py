@@ -183,8 +183,8 @@ def test_a_queue_whose_delays_cannot_work_is_refused(cluster):
 def test_logins_and_acls_apply(cluster, tmp_path):
     cluster.with_delays("t")
     for user, topics in {"both": ["t", "t-delayed"], "target": ["t"], "source": ["t-delayed"]}.items():
-        cluster.run("user", "create", user, "--password-stdin", stdin="pencil")
-        cluster.command("acl", "add", user, "write", *(f"topic:{name}" for name in topics))
+        cluster.run("user", "create", user, "--prepare", "--password-stdin", stdin="pencil")
+        cluster.command("acl", "add", user, "--prepare", "write", *(f"topic:{name}" for name in topics))
     certificate = cluster.enforce_acls(tmp_path)
     cluster.post("t", {}, status=401)
     for user, status in (("both", 200), ("target", 403), ("source", 403)):
@@ -202,8 +202,8 @@ def test_logins_and_acls_apply(cluster, tmp_path):
 
 def test_creating_a_queue_reveals_no_hidden_topic(cluster, tmp_path):
     cluster.create_topic("present", 1, {})
-    cluster.run("user", "create", "worker", "--password-stdin", stdin="pencil")
-    cluster.command("acl", "add", "worker", "read", "topic:jobs", "group:jobs")
+    cluster.run("user", "create", "worker", "--prepare", "--password-stdin", stdin="pencil")
+    cluster.command("acl", "add", "worker", "--prepare", "read", "topic:jobs", "group:jobs")
     context, messages = ssl.create_default_context(cafile=cluster.enforce_acls(tmp_path)), set()
     login = {"Authorization": "Basic " + base64.b64encode(b"worker:pencil").decode()}
     for name in ("present", "absent"):

@@ -50,6 +50,8 @@ def test_a_queue_gets_the_settings_of_the_command(cluster):
     options = {"topics": ["t", "u"], "from": "end", "attempts": 3, "backoff": ["1s", "5m"], "lock": "2m", "order": "key"}
     cluster.api("PUT /queues/http", options | {"set": {"share.isolation.level": "read_uncommitted"}})
     expected, found = (cluster.query("queue", "describe", name) for name in ("cli", "http"))
+    for name, queue in ("cli", expected), ("http", found):
+        assert queue["settings"].pop("errors.deadletterqueue.topic.name") == f"__dead-letters.{name}"
     assert (found["settings"], found["lag"], len(found["partitions"])) == (expected["settings"], 0, 2)
     for invalid in {"attempts": 0}, {"backoff": [1]}, {"lock": "5"}, {"order": "time"}, {"from": "soon"}, {"set": {"a": "b"}}:
         cluster.api("PUT /queues/invalid", invalid, 422)

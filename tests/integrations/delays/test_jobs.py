@@ -56,11 +56,11 @@ def test_commands_on_a_queue_or_topic_report_its_scheduled_jobs(cluster):
         assert "1 record in t-delayed" in cluster.command(kind, "describe", "t")
         assert cluster.query(kind, "describe", "t")["scheduled"] == [{"target": "t", "delay_topic": "t-delayed", "waiting": 1}]
     remedy = "topic trim t-delayed --all"
-    for command in "queue reset t --to end", "topic trim t --all --yes", "queue delete t --yes", "topic delete t --yes", "queue create t":
+    for command in "queue reset t --to end --yes", "topic trim t --all --yes", "queue delete t --yes", "topic delete t --yes", "queue create t":
         assert remedy in cluster.run(*command.split()).stderr, command
     cluster.command(*remedy.split(), "--yes")
     cluster.await_waiting("t", 0)
-    assert cluster.run("queue", "reset", "t", "--to", "end").stderr == ""
+    assert cluster.run("queue", "reset", "t", "--to", "end", "--yes").stderr == ""
 
 
 def test_a_reminder_outlives_its_segment_in_a_mirror_too(start):

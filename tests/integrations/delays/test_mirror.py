@@ -356,7 +356,7 @@ def test_a_default_size_limit_is_no_risk_for_delays(start):
     for mode in ("--dry-run", "--until-end", "--verify"):
         result = target.run("mirror", "--from", source.addresses(KAFKA), mode)
         assert result.returncode == 0
-        assert "raise log.retention_bytes" not in result.stdout + result.stderr
+        assert "raise the default" not in result.stdout + result.stderr
 
 
 def test_a_topic_that_the_source_denies_holds_up_no_other(start, tmp_path):
@@ -364,9 +364,9 @@ def test_a_topic_that_the_source_denies_holds_up_no_other(start, tmp_path):
     source.with_delays("t")
     source.create_topic("unrelated", 1, {})
     source.post("unrelated", {"value": "v"})
-    source.run("user", "create", "mirror", "--password-stdin", stdin="pencil")
-    source.command("acl", "add", "mirror", "read", "topic:*")
-    source.command("acl", "add", "mirror", "describe-configs", "topic:t", "topic:unrelated")
+    source.run("user", "create", "mirror", "--prepare", "--password-stdin", stdin="pencil")
+    source.command("acl", "add", "mirror", "--prepare", "read", "topic:*")
+    source.command("acl", "add", "mirror", "--prepare", "describe-configs", "topic:t", "topic:unrelated")
     source.enforce_acls(tmp_path)
     (tmp_path / "password").write_text("pencil")
     mirror = ["mirror", "--from", source.addresses(KAFKA), "--from-user", "mirror", "--from-password-file", tmp_path / "password"]

@@ -79,7 +79,7 @@ def test_a_followed_topic_is_taken_over_only_when_that_is_safe(cluster):
     cluster.create_topic("_schemas", 1, {})
     assert call(cluster.registry_port(), "GET", "/subjects")[0] == 503
     assert "cleanup.policy=compact" in cluster.run("registry", "enable").stderr
-    cluster.command("topic", "config", "_schemas", "--set", "cleanup.policy=compact")
+    cluster.command("topic", "config", "_schemas", "--set", "cleanup.policy=compact", "--yes")
     cluster.command("registry", "enable")
     other, key = producer(cluster), '{"keytype": "SCHEMA", "subject": "a", "version": 1, "magic": 1}'
     send(other, "_schemas", '{"id": 7, "schema": "\\"int\\""}', key=key)
@@ -138,7 +138,7 @@ def test_a_disabled_registry_is_not_replaced_by_a_new_one(cluster):
 
 def test_everything_waits_for_the_feature_level(start):
     cluster = start(1, {"cluster.bootstrap_level": 11})
-    commands = ["registry enable", "topic create t --config schema.validation.value=id", "acl add ann read subject:a"]
+    commands = ["registry enable", "topic create t --config schema.validation.value=id", "acl add ann read subject:a --prepare"]
     for command in commands:
         assert "feature level 12" in cluster.run(*command.split()).stderr
     cluster.command("cluster", "level", "--raise", 12, "--yes")

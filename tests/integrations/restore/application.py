@@ -18,7 +18,7 @@ class Sum(NamedTuple):
 
 def read(cluster: Cluster, topic: str, committed: bool = True) -> list[list[str]]:
     """Returns the words of each record's key and value. Records with the same key are in order."""
-    text = cluster.command("consume", topic, "--until-end", "-f", r"%k %v\n", *(["--committed"] if committed else []))
+    text = cluster.command("consume", topic, "--until-end", "-f", r"%k %v\n", "--committed" if committed else "--uncommitted")
     return [line.split() for line in text.splitlines()]
 
 

@@ -28,7 +28,7 @@ def await_full(case: Case, cluster: Cluster) -> None:
 
 
 def lower_retention(case: Case, writer: Writer, size: int) -> None:
-    writer.cluster.command("topic", "config", writer.topic, "--set", f"retention.bytes={size}")
+    writer.cluster.command("topic", "config", writer.topic, "--yes", "--set", f"retention.bytes={size}")
     case.until("retention", lambda: log_start(writer.cluster, writer.topic) > 0)
 
 
@@ -120,7 +120,7 @@ def formerly_compacted(case: Case) -> str:
     create_point(cluster)
     case.proxy.quota_bytes = 0
     await_full(case, cluster)
-    cluster.command("topic", "config", "state", "--set", "cleanup.policy=delete")
+    cluster.command("topic", "config", "state", "--yes", "--set", "cleanup.policy=delete")
     cluster.command("topic", "trim", "state", "--before", 3000, "--yes")
     lower_retention(case, events, MB)
 
@@ -154,9 +154,9 @@ def no_room_for_a_second_copy(case: Case) -> str:
     lines = "".join(f"{key % 7000}:{'x' * 1000}\n" for key in range(9000))
     check(cluster.run("produce", "state", "-K", ":", stdin=lines).returncode == 0, "produce failed")
     create_point(cluster)
-    cluster.command("topic", "config", "state", "--set", "min.compaction.lag.ms=0")
+    cluster.command("topic", "config", "state", "--yes", "--set", "min.compaction.lag.ms=0")
     case.until("compaction", lambda: cluster.partitions("state")[0]["compaction"]["saved_bytes"] > 0)
     case.proxy.quota_bytes = case.proxy.used_bytes() + 3 * MB
-    cluster.command("topic", "config", "state", "--set", "cleanup.policy=delete")
+    cluster.command("topic", "config", "state", "--yes", "--set", "cleanup.policy=delete")
     case.until("a point", lambda: cluster.run("backup", "create").returncode == 0)
     return "restore points continue if a topic cannot be uploaded again after its compaction"

@@ -79,7 +79,7 @@ def lookups_by_time(case: Case, brokers: int) -> str:
     time_ms = create_evicted_topic(cluster, "events", LOOKUP_PARTITIONS)
 
     def seek() -> list[int]:
-        cluster.command("group", "seek", "replay", "--topic", "events", "--to", f"@{time_ms}")
+        cluster.command("group", "seek", "replay", "--topic", "events", "--to", f"@{time_ms}", "--yes")
         return committed_offsets(cluster, "replay", "events", LOOKUP_PARTITIONS)
 
     for name, lookup in (("librdkafka", lambda: offsets_for_time(cluster, "events", LOOKUP_PARTITIONS, time_ms)), ("group seek", seek)):

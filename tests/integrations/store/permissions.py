@@ -54,7 +54,7 @@ def undeletable_segments(case: Case) -> str:
     case.proxy.deny("delete")
     case.evicted_topic(cluster, "events", 5 * MB)
     oldest = min(case.objects(".seg"))
-    cluster.command("topic", "config", "events", "--set", f"retention.bytes={2 * MB}")
+    cluster.command("topic", "config", "events", "--yes", "--set", f"retention.bytes={2 * MB}")
     return check_denied_deletion(case, cluster, [oldest])
 
 

@@ -116,7 +116,7 @@ def check_retention(fixture: Fixture, store: Store, writer: Writer) -> None:
         return sum(entry.size for entry in store.objects(prefix))
 
     check(stored_bytes() > 6 * MIB, f"only {stored_bytes()} bytes are stored")
-    cluster.command("topic", "config", writer.topic, f"--set=retention.bytes={3 * MIB}")
+    cluster.command("topic", "config", writer.topic, "--yes", f"--set=retention.bytes={3 * MIB}")
     wait_for("retention to delete objects", lambda: stored_bytes() < 4.5 * MIB, interval_s=1)
     fixture.reader(writer, start=writer.requested - 600).read_to(writer.topic, writer.ends())
 

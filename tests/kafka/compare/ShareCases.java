@@ -448,18 +448,18 @@ final class ShareCases {
                 "record.lock.duration.ms=999", "delivery.count.limit=0", "partition.max.record.locks=0", "session.timeout.ms=0")) {
             side.check(setting, side.alterConfig("share." + setting.split("=")[0], 0, "'" + setting.split("=")[1] + "'"));
         }
-        String name = "share.isolation.level";
+        String name = "share.auto.offset.reset";
         side.check("null value", side.alterConfig(name, 0, "null"));
-        side.check("append", side.alterConfig(name, 2, "'read_committed'"));
+        side.check("append", side.alterConfig(name, 2, "'earliest'"));
         side.check("describe an empty name", side.ask(DESCRIBE_CONFIGS, 4, "{resources: [{resourceType: 32, resourceName: ''}]}"));
         side.check("listed before", hasConfigs(side));
-        side.configure(name + "=read_committed");
+        side.configure(name + "=earliest");
         side.check("set", side.config(name));
         side.settle("the listing", () -> hasConfigs(side));
         side.check("listed after", hasConfigs(side));
         side.check("a config creates no group", listed(side, ""));
         side.check("delete", side.alterConfig(name, 1, "null"));
-        side.settle("the default", () -> side.config(name).contains("read_uncommitted"));
+        side.settle("the default", () -> side.config(name).contains("latest"));
         side.check("deleted", side.config(name));
     }
 

@@ -85,7 +85,7 @@ class Case:
     ) -> None:
         """Consumes with a pause after each record, or fails on the first record."""
         if self.client == "grpc":
-            self.grpc_member(pause, crashes, lifetime, ["--from", start, *(["--committed"] if committed else [])])
+            self.grpc_member(pause, crashes, lifetime, ["--from", start, "--committed" if committed else "--uncommitted"])
             return
         settings = {
             "group.id": self.name, "group.protocol": self.protocol, "auto.offset.reset": "latest" if start == "end" else "earliest",
@@ -152,7 +152,7 @@ class Case:
                 self.received += 1
 
     def seek(self, *flags: str) -> None:
-        timberline("group", "seek", self.name, "--topic", self.name, *flags)
+        timberline("group", "seek", self.name, "--topic", self.name, "--yes", *flags)
 
     def explain(self, env: dict[str, str] | None = None) -> dict[str, Any]:
         try:

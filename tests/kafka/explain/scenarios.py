@@ -140,7 +140,7 @@ def slow_consumers(case: Case) -> None:
 def records_lost(case: Case) -> None:
     case.produce(10)
     case.seek("--to", "beginning")
-    timberline("topic", "config", case.name, "--set", "retention.ms=1000", "--set", "segment.ms=1000")
+    timberline("topic", "config", case.name, "--set", "retention.ms=1000", "--set", "segment.ms=1000", "--yes")
     case.expect("records_lost", "at offset 0, but the log starts at 10")
     timberline("topic", "config", case.name, "--set", "retention.ms=-1")
     case.produce(1)

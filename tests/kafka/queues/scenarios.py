@@ -88,7 +88,7 @@ def record_limit(queue: Queue) -> None:
 
 
 def delivery_limit(queue: Queue) -> None:
-    """A record that is always released is dropped."""
+    """A record that is always released is finished after its last attempt."""
     queue.create()
     queue.produce(["poison"])
     worker = queue.worker()

@@ -110,7 +110,7 @@ def with_cli(read: Read) -> None:
     for partition, start in read.offsets.items():
         command = [os.environ["TIMBERLINE"], "consume", read.topic, "--bootstrap", read.address, "--until-end"]
         command += ["--partitions", str(partition), "--from", str(start), "--format", r"%o %T %k %V %v\n"]
-        command += ["--committed"] if read.isolation == "read_committed" else []
+        command += [] if read.isolation == "read_committed" else ["--uncommitted"]
         result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
         if result.returncode:
             raise RuntimeError(result.stderr.decode())

@@ -58,9 +58,9 @@ class Queries:
     async def consume(self) -> Results:
         options = [["--from", offset] for offset in self.edges]
         options += [["--from", "beginning"], ["--from", f"@{self.timestamps[4]}"], ["--tail", len(self.all_offsets) - 2]]
-        # With --committed, the command waits for open transactions.
-        if self.log.readable_end(0, "read_committed") == len(self.log.partitions[0]):
-            options += [[*option, "--committed"] for option in options]
+        # Without --uncommitted, the command waits for open transactions.
+        is_stable = self.log.readable_end(0, "read_committed") == len(self.log.partitions[0])
+        options = [[*option, "--uncommitted"] for option in options] + (options if is_stable else [])
         for option in options:
             yield f"consume {option}", await self.broker.cli("consume", self.topic, "--partitions", 0, "--until-end", *option)
 

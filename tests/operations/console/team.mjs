@@ -186,9 +186,9 @@ async function administers(admin, copy) {
 async function previewsAreExact(alice) {
   const act = async (name, request) => (await alice.request(`actions/${name}`, request))[1];
   for (const [name, request, meanwhile] of [
-    ["configure-topic", { topic: "team-orders", set: { "retention.ms": "60000" } }, "topic config team-orders --set retention.bytes=1000000"],
+    ["configure-topic", { topic: "team-orders", set: { "retention.ms": "60000" } }, "topic config team-orders --set retention.bytes=1000000 --yes"],
     ["delete-topic", { topic: "team-orders" }, "topic config team-orders --set retention.ms=-1"],
-    ["reset-offsets", { group: "team-b", topic: "team-orders", to: "end" }, "group seek team-b --topic team-orders --to 1"],
+    ["reset-offsets", { group: "team-b", topic: "team-orders", to: "end" }, "group seek team-b --topic team-orders --to 1 --yes"],
   ]) {
     assert.ok((await act(name, { ...request, confirmed: "" })).error, name);
     const { confirmed } = await act(name, request);

@@ -34,7 +34,7 @@ def compaction(keys: int, memory: int) -> None:
         write_keys(cluster, keys)
         write_keys(cluster, keys)
         size = cluster.partitions("t")[0]["size_bytes"]
-        cluster.command("topic", "config", "t", *(f"--set={key}={value}" for key, value in COMPACTED.items()))
+        cluster.command("topic", "config", "t", "--yes", *(f"--set={key}={value}" for key, value in COMPACTED.items()))
         cost, passes = settled(cluster, "timberline_compaction_io_bytes_total"), cluster.total("timberline_compaction_passes_total")
         print(f"compaction of {keys} keys, {size / MIB:.0f} MiB, in {memory // KIB} KiB: {passes:.0f} passes, {cost / MIB:.0f} MiB of I/O")
 

@@ -108,7 +108,9 @@ def use_features(cluster: Cluster, features: set[str], phase: str) -> None:
     consumed = cluster.command("consume", "transactional", "--group", "billing", "--committed", "--until-end")
     check(consumed.split() == [phase], f"the group read {consumed!r} in the phase {phase}")
     produce(cluster, "compacted", f"{phase}:replaced\n{phase}:{phase}\n", "-K", ":")
-    cluster.command("acl", "add", phase, "read", "topic:load")
+    # Access control is off. Releases up to 0.1.5 store the ACL without the flag.
+    prepare = ["--prepare"] if "--prepare" in cluster.command("acl", "add", "--help") else []
+    cluster.command("acl", "add", phase, "read", "topic:load", *prepare)
     produce(cluster, "jobs", phase)
     if "queue" in features:
         job = cluster.command("queue", "work", "jobs", "--count", 1, "--", "cat")

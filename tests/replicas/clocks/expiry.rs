@@ -46,7 +46,7 @@ fn topics() -> Arc<Topics> {
         id: TOPIC,
         name: "t".into(),
         internal: false,
-        is_delay_topic: false,
+        is_hidden: false,
         racks: vec![Box::default()],
     });
     Arc::new(topics)

@@ -383,10 +383,7 @@ impl Checker {
                 let is_copied = record.copies >= record.committed_copies;
                 ("dead-lettered", record.may_be_dead && is_copied)
             }
-            DeliveryState::Dropped => (
-                "dropped",
-                record.may_be_dead && self.settings.dead_letter_topic.is_none(),
-            ),
+            DeliveryState::Dropped => ("dropped", false),
             DeliveryState::Discarded => ("discarded", record.was_discarded),
             // These two are checked against the log at the end.
             DeliveryState::Lost => ("lost", true),

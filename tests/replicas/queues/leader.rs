@@ -139,9 +139,7 @@ impl World {
             Intervention::Discard,
             Intervention::DeadLetter,
         ];
-        let intervention = self
-            .rng
-            .pick(&all[..2 + usize::from(self.settings.dead_letter_topic.is_some())]);
+        let intervention = self.rng.pick(&all);
         let (now, choice) = (self.now(), self.rng.below(20) as usize);
         let leader = self.current_leader();
         let Some(delivery) = leader.and_then(|leader| leader.delivery.as_mut()) else {

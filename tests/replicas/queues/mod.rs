@@ -20,7 +20,7 @@ use harness::rng::Rng;
 use timberline_proto::internal::{self as pb, queue_command::Kind};
 use timberline_state::machine::Now;
 use timberline_state::queues::bugs::Bug;
-use timberline_state::queues::settings::{DEAD_LETTER_TOPIC, QueueSettings};
+use timberline_state::queues::settings::QueueSettings;
 
 use self::checker::Checker;
 use self::coordinator::Coordinator;
@@ -99,7 +99,6 @@ fn settings(rng: &mut Rng, bug: Option<Bug>) -> QueueSettings {
             "share.partition.max.unfinished.records",
             rng.pick(&["20", "100000"]),
         ),
-        (DEAD_LETTER_TOPIC, rng.pick(&["", "dead", "dead"])),
     ];
     let values = values.map(|(key, value)| (key.to_owned(), value.to_owned()));
     let mut settings = QueueSettings::resolve(&values.into());

@@ -137,6 +137,10 @@ pub(super) async fn details(cluster: &Overview, id: &str) -> Result<Value, ApiEr
     });
     page["partitions"] = partitions.collect();
     let dead_letters = entries.iter().find(|entry| entry.key == DEAD_LETTER_TOPIC);
+    // The default topic is created for the first dead letter.
+    let dead_letters = dead_letters.filter(|entry| {
+        entry.source() == ConfigSource::Topic || cluster.table().topic_named(&entry.value).is_some()
+    });
     page["dead_letter_topic"] = dead_letters.map_or("", |entry| &entry.value).into();
     let settings = entries.iter().map(|entry| {
         json!({"key": entry.key, "value": entry.value, "is_set": entry.source() == ConfigSource::Topic, "help": entry.documentation})

@@ -338,6 +338,8 @@ pub(super) async fn export(
         offset,
         max_records: 1,
         include_withheld: true,
+        // The listing shows aborted records too, and marks them.
+        isolation: v1::Isolation::ReadUncommitted.into(),
         ..Default::default()
     };
     let record = match cluster.call(request.clone()).await {

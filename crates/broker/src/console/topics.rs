@@ -256,12 +256,7 @@ pub(super) fn authorize(cluster: &Overview, name: &str) -> Result<(), ApiError> 
 
 /// Whether a queue sends its dead letters to the topic.
 pub(super) fn has_dead_letters_of(table: &Table, topic: &str, queue: &str) -> bool {
-    table
-        .group_config(queue)
-        .settings
-        .dead_letter_topic
-        .as_deref()
-        == Some(topic)
+    table.dead_letter_topic_of(queue) == topic
 }
 
 /// The visitor's queues that read or fill a topic, unless a coordinator does not respond.

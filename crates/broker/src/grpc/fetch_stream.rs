@@ -186,7 +186,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
             self.message_bytes = hello.max_response_bytes.min(MESSAGE_BYTES_MAX);
         }
         self.include_withheld = hello.include_withheld;
-        if hello.isolation() == timberline_proto::v1::Isolation::ReadCommitted {
+        if hello.isolation() != timberline_proto::v1::Isolation::ReadUncommitted {
             self.isolation = Isolation::Committed;
         }
         self.hello_received = true;

@@ -267,6 +267,8 @@ service! {
     remove_broker(RemoveBrokerRequest) -> RemoveBrokerResponse;
     can_stop(CanStopRequest) -> CanStopResponse;
     set_leader_racks(SetLeaderRacksRequest) -> SetLeaderRacksResponse;
+    describe_topic_defaults(DescribeTopicDefaultsRequest) -> DescribeConfigResponse;
+    alter_topic_defaults(AlterTopicDefaultsRequest) -> TopicPreview;
     set_continuous_balancing(SetContinuousBalancingRequest) -> SetContinuousBalancingResponse;
     set_replication_factor(SetReplicationFactorRequest) -> SetReplicationFactorResponse;
     set_feature_level(SetFeatureLevelRequest) -> SetFeatureLevelResponse;

@@ -1,5 +1,5 @@
-//! Keeps delay topics from the clients that match their patterns against the list of all topics
-//! (ADR 0072). A request that names a delay topic always finds it.
+//! Keeps delay topics and default dead-letter topics from the clients that match their patterns against
+//! the list of all topics (ADR 0072). A request that names such a topic always finds it.
 
 use timberline_kafka::messages::metadata::{MetadataResponseTopic, Request};
 
@@ -30,7 +30,7 @@ impl Library {
     }
 }
 
-/// How a Metadata response shows delay topics.
+/// How a Metadata response shows hidden topics.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Listing {
     Ordinary,
@@ -61,7 +61,7 @@ impl Listing {
         if self == Listing::Ordinary {
             return;
         }
-        let hidden = client.session.delay_topics();
+        let hidden = client.session.hidden_topics();
         topics.retain_mut(|topic| {
             let is_hidden = hidden.contains(&topic.topic_id);
             topic.is_internal |= is_hidden;

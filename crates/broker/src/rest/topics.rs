@@ -82,8 +82,8 @@ pub(super) async fn read(call: &Call<'_>, topic: &str, partition: i32) -> Result
     query.allow_only(&["offset", "max_records", "max_bytes", "wait_ms", "isolation"])?;
     let wait_ms = query.bounded("wait_ms", 0, 0, WAIT_MS_MAX)?;
     let (isolation, end) = match query.text("isolation") {
-        None | Some("read_uncommitted") => (v1::Isolation::ReadUncommitted, At::Latest(true)),
-        Some("read_committed") => (v1::Isolation::ReadCommitted, At::Stable(true)),
+        Some("read_uncommitted") => (v1::Isolation::ReadUncommitted, At::Latest(true)),
+        None | Some("read_committed") => (v1::Isolation::ReadCommitted, At::Stable(true)),
         Some(_) => {
             return Err(invalid(
                 "`isolation` must be read_committed or read_uncommitted",
@@ -126,6 +126,7 @@ pub(super) async fn read(call: &Call<'_>, topic: &str, partition: i32) -> Result
         "next_offset": page.next_offset,
         "log_start_offset": page.log_start_offset,
         "high_watermark": page.high_watermark,
+        "awaits_transaction": page.awaits_transaction,
     });
     let position = json!({"topic": topic, "partition": partition});
     with_records(

@@ -109,7 +109,8 @@ struct Options {
     /// Show the point, its contents and what will differ, without restoring it.
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
-    /// Put all records of the topics that are not tiered on the brokers' disks before serving any.
+    /// Put all records of the topics that are not tiered on the brokers' disks before serving any,
+    /// instead of in the background.
     #[arg(long)]
     download: bool,
     #[command(flatten)]

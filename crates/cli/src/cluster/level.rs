@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
 
 /// The features of each level. Levels below that of compaction are enabled on first use.
-const LEVELS: [(u32, &str); 20] = [
+const LEVELS: [(u32, &str); 21] = [
     (
         2,
         "users, ACLs, quotas; classic groups survive coordinator failover",
@@ -62,6 +62,10 @@ const LEVELS: [(u32, &str); 20] = [
     (19, "write caching"),
     (20, "leader racks"),
     (21, "standby clusters"),
+    (
+        22,
+        "`cluster defaults --set`; restored records keep their exact ages",
+    ),
 ];
 const NEWEST: u32 = LEVELS[LEVELS.len() - 1].0;
 /// Maximum number of concurrent topic configuration requests.

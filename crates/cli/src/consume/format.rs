@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use timberline_client::BatchRecord;
 
+use crate::terminal::Destination;
 use crate::values::{parse_escaped, show_time};
 
 /// A parsed template.
@@ -66,6 +67,7 @@ impl Template {
     pub(super) fn write(
         &self,
         out: &mut impl Write,
+        destination: Destination,
         topic: &str,
         partition: i32,
         record: &BatchRecord,
@@ -76,9 +78,11 @@ impl Template {
                 Part::Topic => out.write_all(topic.as_bytes())?,
                 Part::Partition => write!(out, "{partition}")?,
                 Part::Offset => write!(out, "{}", record.offset)?,
-                Part::Key => out.write_all(record.key.as_deref().unwrap_or_default())?,
-                Part::Value => out.write_all(record.value.as_deref().unwrap_or_default())?,
-                Part::Headers => write_headers(out, record)?,
+                Part::Key => destination.write(out, record.key.as_deref().unwrap_or_default())?,
+                Part::Value => {
+                    destination.write(out, record.value.as_deref().unwrap_or_default())?
+                }
+                Part::Headers => write_headers(out, destination, record)?,
                 Part::TimestampMs => write!(out, "{}", record.timestamp_ms)?,
                 Part::Date => out.write_all(show_time(record.timestamp_ms).as_bytes())?,
                 Part::KeyLength => write_length(out, record.key.as_deref())?,
@@ -97,14 +101,18 @@ fn push_text(parts: &mut Vec<Part>, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn write_headers(out: &mut impl Write, record: &BatchRecord) -> io::Result<()> {
+fn write_headers(
+    out: &mut impl Write,
+    destination: Destination,
+    record: &BatchRecord,
+) -> io::Result<()> {
     for (at, (key, value)) in record.headers().enumerate() {
         if at > 0 {
             out.write_all(b",")?;
         }
-        out.write_all(key)?;
+        destination.write(out, key)?;
         out.write_all(b"=")?;
-        out.write_all(value.unwrap_or_default())?;
+        destination.write(out, value.unwrap_or_default())?;
     }
     Ok(())
 }

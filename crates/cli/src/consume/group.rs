@@ -8,19 +8,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use timberline_client::{
-    Client, ConsumerOptions, Error, GroupConsumer, GroupOptions, OffsetReset, Position, Reason,
-    RecordBatch, TopicPartition,
+    Client, Error, GroupConsumer, GroupOptions, OffsetReset, Position, Reason, RecordBatch,
+    TopicPartition,
 };
 
 use super::outages::{Outages, outage_deadline, sleep_until};
 use super::plan::{LeaderlessPartitions, Planner, Ranges};
 use super::printer::Printer;
-use super::{ConsumeArgs, End, Event, any_leaderless, warn_of_deletion};
+use super::{ConsumeArgs, End, Event, any_leaderless, held_back, warn_of_deletion};
 use crate::failure::{Failure, cause_of};
 use crate::output::warn;
 use crate::signals::{Signals, listen_while_writing};
 use crate::values::{From, count};
-use crate::waiting::Watch;
+use crate::waiting::{Watch, check_transactions_can_end};
 
 /// How often an idle member checks whether it has reached the end offsets or cannot start reading a
 /// partition.
@@ -49,7 +49,7 @@ pub(super) async fn run(
         .out_of_range(OffsetReset::Error)
         .fetch(args.fetching());
     let goal = match args.until_end {
-        true => Some(EndOffsets::find(client, &topics).await?),
+        true => Some(EndOffsets::find(args, client, &topics).await?),
         false => None,
     };
     // Install handlers before joining, so that an interrupted member leaves the group.
@@ -144,7 +144,11 @@ struct EndOffsets {
 }
 
 impl EndOffsets {
-    async fn find(client: &Client, topics: &[String]) -> Result<EndOffsets, Failure> {
+    async fn find(
+        args: &ConsumeArgs,
+        client: &Client,
+        topics: &[String],
+    ) -> Result<EndOffsets, Failure> {
         let mut partitions = BTreeSet::new();
         for topic in topics {
             let known = client.metadata(topic).await?.partitions;
@@ -159,9 +163,12 @@ impl EndOffsets {
             from: From::End,
             tail: None,
             until: Some(From::End),
-            fetching: ConsumerOptions::default(),
+            fetching: args.fetching(),
         };
         let (ends, missing) = planner.plan(partitions).await?;
+        if args.count.is_none() {
+            check_transactions_can_end(client, held_back(&ends).next()).await?;
+        }
         let late = LeaderlessPartitions::start_polling(planner, missing);
         Ok(EndOffsets { ends, late })
     }

@@ -6,6 +6,7 @@
 //! An unreachable broker is reported once. An unbounded read then waits indefinitely; a bounded
 //! read fails after the request timeout.
 
+mod added;
 mod format;
 mod group;
 mod outages;
@@ -21,7 +22,7 @@ use clap::{Args, ValueEnum};
 use clap_complete::ArgValueCandidates;
 use futures::FutureExt;
 use timberline_client::{
-    Client, Consumer, ConsumerOptions, Error, Isolation, Position, RecordBatch, TopicPartition,
+    Client, Consumer, ConsumerOptions, Error, Position, RecordBatch, TopicPartition,
 };
 
 use crate::complete::groups;
@@ -30,21 +31,23 @@ use crate::failure::{Failure, UNREACHABLE, cause_of};
 use crate::schema::RegistryUrl;
 use crate::selection::Topics;
 use crate::signals::{Signals, listen_while_writing};
-use crate::values::{From, Separator, parse_duration, parse_from, parse_separator};
+use crate::values::{From, IsolationArgs, Separator, parse_duration, parse_from, parse_separator};
 use crate::waiting::{
-    WARN_AFTER, Watch, check_transactions_can_end, leaderless, watch_transactions,
+    WARN_AFTER, Watch, check_transactions_can_end, describe_open, leaderless, watch_transactions,
 };
+use added::AddedPartitions;
 use format::Template;
 use outages::{Outages, outage_deadline, sleep_until};
-use plan::{LeaderlessPartitions, Planner, Ranges};
+use plan::{LeaderlessPartitions, Planner, Ranges, Window};
 use printer::Printer;
 use scalar::Scalar;
 
 /// Read records.
 ///
-/// By default, reads from the beginning and then waits for new records. Waits indefinitely for an
-/// unavailable broker, except with --until-end or --count, where --request-timeout applies (exit
-/// code 4). Ctrl-C and SIGTERM make those bounded reads fail (exit code 1).
+/// By default, reads from the beginning and then waits for new records, also in added partitions.
+/// Waits indefinitely for an unavailable broker, except with --until-end or --count, where
+/// --request-timeout applies (exit code 4). Ctrl-C and SIGTERM make those bounded reads fail (exit
+/// code 1). On a terminal, control characters are escaped, except with --raw.
 #[derive(Debug, Args)]
 #[command(after_help = r"Examples:
   timberline consume greetings --until-end
@@ -75,7 +78,8 @@ pub(crate) struct ConsumeArgs {
     #[arg(long, value_name = "ID", requires = "group")]
     instance: Option<String>,
 
-    /// Where to begin in each partition: beginning, end, OFFSET or TIME.
+    /// Where to begin in each partition: beginning, end, OFFSET or TIME. With a time, records with
+    /// an earlier timestamp are omitted wherever they are.
     #[arg(short = 's', long, value_name = "FROM", default_value = "beginning", value_parser = parse_from, allow_hyphen_values = true)]
     from: From,
 
@@ -83,13 +87,13 @@ pub(crate) struct ConsumeArgs {
     #[arg(long, value_name = "N", conflicts_with = "from")]
     tail: Option<u32>,
 
-    /// Stop at the end offsets observed when the command starts. With --committed and without
-    /// --group, transactions that began before those offsets are printed to their end.
+    /// Stop at the end offsets observed when the command starts. Without --group, transactions that
+    /// began before those offsets are printed to their end.
     #[arg(short = 'e', long)]
     until_end: bool,
 
-    /// Stop each partition before this OFFSET, or before its first record at or after this TIME.
-    /// Implies --until-end.
+    /// Stop each partition before this OFFSET, or print only records from before this TIME. Implies
+    /// --until-end.
     #[arg(long, value_name = "OFFSET|TIME", value_parser = parse_from, allow_hyphen_values = true, conflicts_with = "group")]
     until: Option<From>,
 
@@ -151,9 +155,8 @@ pub(crate) struct ConsumeArgs {
     #[arg(long)]
     skip_damaged: bool,
 
-    /// Use read-committed isolation: skip aborted transactions and wait for open ones.
-    #[arg(long)]
-    committed: bool,
+    #[command(flatten)]
+    isolation: IsolationArgs,
 
     #[command(flatten)]
     rack: RackArgs,
@@ -241,7 +244,7 @@ impl ConsumeArgs {
                 .reason(UNREACHABLE)
                 .next(UNREACHABLE_ADVICE);
         }
-        let next = match self.committed && self.until_end {
+        let next = match self.isolation.is_committed() && self.until_end {
             true => {
                 "Read-committed consumers wait for the oldest open transaction: see `timberline transaction list`."
             }
@@ -275,10 +278,7 @@ impl ConsumeArgs {
     }
 
     fn fetching(&self) -> ConsumerOptions {
-        ConsumerOptions::default().isolation(match self.committed {
-            true => Isolation::ReadCommitted,
-            false => Isolation::ReadUncommitted,
-        })
+        ConsumerOptions::default().isolation(self.isolation.level())
     }
 }
 
@@ -309,15 +309,10 @@ pub(crate) async fn run(mut args: ConsumeArgs) -> Result<(), Failure> {
     }
     let client = args.client.connect_in(&args.rack).await?;
     let topics = args.topics.resolve_for_reading(&client.admin()).await?;
-    if args.committed && args.until_end && args.until.is_none() && args.count.is_none() {
-        for topic in &topics {
-            check_transactions_can_end(&client, topic, &args.partitions).await?;
-        }
-    }
     let _transactions = Vec::from_iter(
         topics
             .iter()
-            .filter(|_| args.committed)
+            .filter(|_| args.isolation.is_committed())
             .map(|topic| watch_transactions(&client, topic, &args.partitions)),
     );
     if let Some(group) = &args.group {
@@ -347,7 +342,19 @@ pub(crate) async fn run(mut args: ConsumeArgs) -> Result<(), Failure> {
         until: args.until.or(args.until_end.then_some(From::End)),
         fetching: args.fetching(),
     };
+    let follows = !args.until_end && args.partitions.is_empty();
+    let added = AddedPartitions::watch(&client, partitions.iter().filter(|_| follows));
     let (ranges, missing) = planner.plan(partitions).await?;
+    if args.tail.is_some() && args.until_end {
+        for (at, offset) in held_back(&ranges) {
+            let open = describe_open(&client, &at.topic, at.partition).await;
+            warn(format!(
+                "{open}; the records from offset {offset} are not readable yet"
+            ));
+        }
+    } else if args.until_end && args.count.is_none() {
+        check_transactions_can_end(&client, held_back(&ranges).next()).await?;
+    }
     if let Some(From::Offset(offset)) = args.until
         && offset >= timberline_text::UNIX_SECONDS.start
         && ranges.values().all(|range| range.to < Some(offset))
@@ -361,7 +368,9 @@ pub(crate) async fn run(mut args: ConsumeArgs) -> Result<(), Failure> {
     let mut reading = Reading {
         outages: Outages::new(consumer.outages()),
         consumer,
+        window: planner.window(),
         late: LeaderlessPartitions::start_polling(planner, missing),
+        added,
         report_unreachable_at: Some(Instant::now() + WARN_AFTER),
         received_at: Instant::now(),
         ends: HashMap::new(),
@@ -382,11 +391,18 @@ pub(crate) async fn run(mut args: ConsumeArgs) -> Result<(), Failure> {
     args.conclude(outcome, &mut reading.signals).await
 }
 
+/// The partitions in which an open transaction holds back a part of the range, and from which offset.
+fn held_back(ranges: &Ranges) -> impl Iterator<Item = (&TopicPartition, i64)> {
+    (ranges.iter()).filter_map(|(at, range)| Some((at, range.open_transaction?)))
+}
+
 struct Reading<'a> {
     consumer: Consumer,
     outages: Outages,
     /// Partitions that had no leader at the start.
     late: LeaderlessPartitions,
+    added: AddedPartitions,
+    window: Window,
     /// When to report leaders that are still unreachable.
     report_unreachable_at: Option<Instant>,
     /// When the last batch arrived.
@@ -397,7 +413,7 @@ struct Reading<'a> {
     begun: HashSet<TopicPartition>,
     /// Whether records were deleted after earlier ones of their partition had been read.
     has_gap: bool,
-    /// With --committed: the partition and producer of each partly printed transaction, and an
+    /// Unless --uncommitted is set: the partition and producer of each partly printed transaction, and an
     /// offset below which it has ended. Compaction may have removed its marker.
     unfinished: HashMap<(TopicPartition, i64), i64>,
     /// Number of records left to read.
@@ -432,6 +448,9 @@ impl Reading<'_> {
             }
             if let Some(found) = self.late.next().now_or_never() {
                 self.begin(found?).await?;
+            }
+            if let Some(added) = self.added.next().now_or_never() {
+                self.begin(added).await?;
             }
             let next = match self.ends.is_empty() {
                 true => None,
@@ -473,6 +492,10 @@ impl Reading<'_> {
                     self.begin(found).await?;
                     return Ok(Event::Changed);
                 }
+                added = self.added.next() => {
+                    self.begin(added).await?;
+                    return Ok(Event::Changed);
+                }
                 // The sender lives as long as the consumer.
                 _ = self.outages.updates.changed() => {}
                 () = sleep_until(give_up) => return Err(self.lost_contact()),
@@ -509,8 +532,9 @@ impl Reading<'_> {
         let end = self.ends.get(&at).copied().unwrap_or(0);
         let transaction = batch
             .transactional_producer()
-            .filter(|_| self.args.committed)
+            .filter(|_| self.args.isolation.is_committed())
             .map(|producer| (at.clone(), producer));
+        let remaining_before = self.remaining;
         let mut is_begun = transaction
             .as_ref()
             .is_some_and(|key| self.unfinished.contains_key(key));
@@ -526,6 +550,9 @@ impl Reading<'_> {
             if record.offset >= end && !is_begun || self.remaining == 0 {
                 break;
             }
+            if !self.window.contains(record.timestamp_ms) {
+                continue;
+            }
             self.printer
                 .print(batch.topic(), partition, &record)
                 .await?;
@@ -536,6 +563,10 @@ impl Reading<'_> {
                 is_begun = true;
                 self.unfinished.insert(key, ended.unwrap_or(i64::MAX));
             }
+        }
+        // The search for late records of a window can take long.
+        if self.remaining == remaining_before {
+            self.printer.flush()?;
         }
         if let Some(key) = transaction
             && batch.ends_transaction()
@@ -603,6 +634,6 @@ fn warn_of_deletion(at: &TopicPartition, offset: i64, log_start: i64) {
     );
 }
 
-fn warn(error: &Error) {
-    let _ = writeln!(io::stderr(), "warning: {error}");
+fn warn(problem: impl std::fmt::Display) {
+    let _ = writeln!(io::stderr(), "warning: {problem}");
 }

@@ -24,15 +24,39 @@ pub(super) struct Range {
     pub(super) from: i64,
     /// The exclusive end offset, or `None` to read indefinitely.
     pub(super) to: Option<i64>,
+    /// The first offset of an open transaction that holds back requested records.
+    pub(super) open_transaction: Option<i64>,
 }
 
 impl Range {
+    /// Every record, including future ones.
+    pub(super) const ALL: Range = Range {
+        from: 0,
+        to: None,
+        open_transaction: None,
+    };
+
     pub(super) fn is_empty(&self) -> bool {
         self.to.is_some_and(|to| self.from >= to)
     }
 }
 
 pub(super) type Ranges = BTreeMap<TopicPartition, Range>;
+
+/// The timestamps of the records to print. Timestamps can be in any order, so a record of the
+/// window may be anywhere after its first one.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Window {
+    from_ms: Option<i64>,
+    until_ms: Option<i64>,
+}
+
+impl Window {
+    pub(super) fn contains(self, timestamp_ms: i64) -> bool {
+        self.from_ms.is_none_or(|from| timestamp_ms >= from)
+            && self.until_ms.is_none_or(|until| timestamp_ms < until)
+    }
+}
 
 /// Looks up the offset ranges of partitions.
 #[derive(Clone)]
@@ -50,6 +74,17 @@ pub(super) struct Planner {
 pub(super) type Missing = BTreeMap<TopicPartition, Error>;
 
 impl Planner {
+    pub(super) fn window(&self) -> Window {
+        let time = |position| match position {
+            From::Time(ms) => Some(ms),
+            From::Beginning | From::End | From::Offset(_) => None,
+        };
+        Window {
+            from_ms: time(self.from),
+            until_ms: self.until.and_then(time),
+        }
+    }
+
     /// Returns the offset ranges that can be resolved now, and the partitions that have no
     /// reachable leader.
     pub(super) async fn plan(
@@ -85,6 +120,14 @@ impl Planner {
             Isolation::ReadCommitted => self.offsets(topic, &partitions, Position::Latest).await?,
             _ => readable.clone(),
         };
+        // The two offsets also differ if records were appended between the requests.
+        let differs = |(stable, end): (&Result<i64, _>, &Result<i64, _>)| matches!((stable, end), (Ok(stable), Ok(end)) if stable < end);
+        let mut stable = readable.clone();
+        if readable.iter().zip(&ends).any(differs) {
+            let isolation = Isolation::ReadCommitted;
+            stable = (self.offsets_at(topic, isolation, &partitions, Position::Latest)).await?;
+        }
+        let stable = BTreeMap::from_iter(partitions.iter().copied().zip(stable));
         let position = match (self.tail, self.from) {
             (Some(_), _) | (None, From::Beginning) => Position::Earliest,
             (None, From::End) => Position::Latest,
@@ -97,13 +140,9 @@ impl Planner {
                 .await?;
         }
         let limits = match self.until {
-            Some(From::Time(ms)) => {
-                self.offsets(topic, &partitions, Position::Timestamp(ms))
-                    .await?
-            }
             Some(From::Offset(offset)) => vec![Ok(offset); partitions.len()],
             Some(From::Beginning) => vec![Ok(0); partitions.len()],
-            Some(From::End) | None => ends.clone(),
+            Some(From::End | From::Time(_)) | None => ends.clone(),
         };
         let ends = ends
             .into_iter()
@@ -139,7 +178,13 @@ impl Planner {
                 self.until
                     .is_some()
                     .then_some(if self.tail.is_some() { readable } else { end });
-            ranges.insert(TopicPartition::new(topic, partition), Range { from, to });
+            let range = Range {
+                from,
+                to,
+                open_transaction: (stable[&partition].as_ref().ok().copied())
+                    .filter(|stable| from.max(*stable) < end),
+            };
+            ranges.insert(TopicPartition::new(topic, partition), range);
         }
         Ok((ranges, missing))
     }
@@ -168,7 +213,10 @@ impl Planner {
                     .ok()?
                     .ok()?;
                 for record in batch.records() {
-                    last.extend(Some(record.ok()?.offset).filter(|offset| *offset < to));
+                    let record = record.ok()?;
+                    if record.offset < to && self.window().contains(record.timestamp_ms) {
+                        last.push_back(record.offset);
+                    }
                 }
                 last.drain(..last.len().saturating_sub(count));
                 next = batch.next_offset();

@@ -10,6 +10,7 @@ use super::{ConsumeArgs, RecordFormat};
 use crate::failure::Failure;
 use crate::json::{Decoded, RecordJson};
 use crate::schema::Decoder;
+use crate::terminal::Destination;
 use crate::values::Separator;
 
 /// Size of the output buffer.
@@ -28,6 +29,7 @@ enum Style<'a> {
 
 pub(super) struct Printer<'a> {
     out: BufWriter<StdoutLock<'static>>,
+    destination: Destination,
     style: Style<'a>,
     first: bool,
     decoder: Option<Decoder>,
@@ -62,6 +64,7 @@ impl<'a> Printer<'a> {
             scalars: [args.key_as, args.value_as],
             decoder,
             out: BufWriter::with_capacity(OUTPUT_BYTES, io::stdout().lock()),
+            destination: Destination::of_stdout(),
             style,
             first: true,
         })
@@ -142,29 +145,31 @@ impl<'a> Printer<'a> {
         decoded: [Option<Decoded>; 2],
     ) -> io::Result<()> {
         let value = record.value.as_deref().unwrap_or_default();
-        let out = &mut self.out;
+        let (out, destination) = (&mut self.out, self.destination);
         match self.style {
             Style::Raw(delimiter) => {
                 out.write_all(value)?;
                 out.write_all(delimiter)?;
             }
-            Style::Template(template) => template.write(out, topic, partition, record)?,
+            Style::Template(template) => {
+                template.write(out, destination, topic, partition, record)?
+            }
             Style::Pair(separator) => {
-                out.write_all(record.key.as_deref().unwrap_or_default())?;
+                destination.write(out, record.key.as_deref().unwrap_or_default())?;
                 out.write_all(separator)?;
-                out.write_all(value)?;
+                destination.write(out, value)?;
                 out.write_all(b"\n")?;
             }
             Style::Line => {
-                out.write_all(value)?;
+                destination.write(out, value)?;
                 out.write_all(b"\n")?;
             }
             Style::JsonLine | Style::JsonArray => {
                 if matches!(self.style, Style::JsonArray) {
                     out.write_all(if self.first { b"\n" } else { b",\n" })?;
                 }
-                serde_json::to_writer(
-                    &mut *out,
+                destination.write_json(
+                    out,
                     &RecordJson::of(topic, partition, record).with_decoded(decoded)?,
                 )?;
                 if matches!(self.style, Style::JsonLine) {

@@ -7,10 +7,11 @@ use clap::{ArgGroup, Args};
 use clap_complete::ArgValueCandidates;
 use serde_json::json;
 use timberline_client::{
-    Admin, ApiError, GroupDescription, Isolation, PointChoice, Position, Reason, ResetOutcome,
-    ResetTarget, ResetTo, TopicSelection,
+    Admin, ApiError, GroupDescription, PointChoice, Position, Reason, ResetOutcome, ResetTarget,
+    ResetTo, TopicSelection,
 };
 
+use super::guard::ResetGuard;
 use super::sources;
 use crate::backup::positions;
 use crate::complete::{groups, topics};
@@ -18,10 +19,13 @@ use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{Format, columns, print};
-use crate::values::{From, count, parse_from, parse_point};
+use crate::values::{From, IsolationArgs, count, parse_from, parse_point};
 use crate::waiting::open_transaction;
 
 /// Reset a group's offsets. The group must have no members, and is created if it does not exist.
+///
+/// A move that skips records asks for a confirmation. `--to end` stops before an open transaction,
+/// so that the group receives all of it.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("where").required(true).args(["to", "by", "to_point", "to_group", "to_file"]))]
 #[command(
@@ -37,14 +41,14 @@ pub(super) struct SeekArgs {
     #[arg(long, value_name = "N", allow_hyphen_values = true)]
     by: Option<i64>,
     /// Use the offsets that the group had at this restore point: a number or a time.
-    #[arg(long, value_name = "POINT|TIME", value_parser = parse_point, allow_hyphen_values = true, conflicts_with = "committed")]
+    #[arg(long, value_name = "POINT|TIME", value_parser = parse_point, allow_hyphen_values = true)]
     to_point: Option<PointChoice>,
     /// Use this group's committed offsets.
-    #[arg(long, value_name = "GROUP", add = ArgValueCandidates::new(groups), conflicts_with = "committed")]
+    #[arg(long, value_name = "GROUP", add = ArgValueCandidates::new(groups))]
     to_group: Option<String>,
     /// Use the offsets in this file, or `-` for standard input. Each line has a topic, a partition
     /// and an offset, separated by spaces or commas.
-    #[arg(long, value_name = "FILE", conflicts_with = "committed")]
+    #[arg(long, value_name = "FILE")]
     to_file: Option<std::path::PathBuf>,
     /// Reset only this topic; repeatable [default: all partitions with committed offsets].
     #[arg(long = "topic", value_name = "TOPIC", add = ArgValueCandidates::new(topics))]
@@ -57,13 +61,10 @@ pub(super) struct SeekArgs {
         requires = "topics"
     )]
     partitions: Vec<i32>,
-    /// With --to end: stop before any open transaction, so that read_committed consumers receive
-    /// all of it.
-    #[arg(long, conflicts_with = "by")]
-    committed: bool,
-    /// Show the changes without applying them.
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    isolation: IsolationArgs,
+    #[command(flatten)]
+    guard: ResetGuard,
     #[command(flatten)]
     common: AdminArgs,
 }
@@ -91,15 +92,25 @@ pub(super) struct DeleteArgs {
 }
 
 pub(super) async fn seek(args: SeekArgs) -> Result<(), Failure> {
+    if !args.isolation.is_committed() && !matches!(args.to, Some(From::End)) {
+        return Err(Failure::usage("--uncommitted requires --to end"));
+    }
     let admin = args.common.admin().await?;
+    let dry_run = args.guard.dry_run;
+    let reset = async |targets: &[ResetTarget], dry_run| {
+        Ok((admin.reset_group_offsets(&args.group, targets, dry_run)).await?)
+    };
+    let apply = async |targets| {
+        let group = ("group ID", &*args.group);
+        args.guard.reset(&args.common, group, targets, &reset).await
+    };
     if let Some(point) = args.to_point {
         let (group, selected) = (
             (&*args.group, false),
             (&args.topics[..], &args.partitions[..]),
         );
         let targets = positions::targets(&admin, group, point, selected).await?;
-        let outcomes = admin.reset_group_offsets(&args.group, &targets, args.dry_run);
-        return print_reset(args.common.output, outcomes.await?, args.dry_run);
+        return print_reset(args.common.output, apply(targets).await?, dry_run);
     }
     let given = match (&args.to_group, &args.to_file) {
         (Some(group), _) => Some(sources::of_group(&admin, group).await?),
@@ -135,13 +146,11 @@ pub(super) async fn seek(args: SeekArgs) -> Result<(), Failure> {
                 }
             }
         }
-        let applies = !args.dry_run && outcomes.iter().all(|outcome| outcome.result.is_ok());
-        if applies {
-            outcomes = admin
-                .reset_group_offsets(&args.group, &targets, false)
-                .await?;
+        let is_valid = outcomes.iter().all(|outcome| outcome.result.is_ok());
+        if is_valid {
+            outcomes = apply(targets).await?;
         }
-        return print_reset(args.common.output, outcomes, !applies);
+        return print_reset(args.common.output, outcomes, dry_run || !is_valid);
     }
     let to = match (args.to, args.by) {
         (Some(to), _) => to.reset_to(),
@@ -149,10 +158,9 @@ pub(super) async fn seek(args: SeekArgs) -> Result<(), Failure> {
         (None, None) => return Err(Failure::usage("specify --to or --by")),
     };
     let mut targets = targets(&admin, &args, to).await?;
-    match (to, args.committed) {
-        (ResetTo::Latest, true) => targets = stable_targets(&admin, targets).await?,
-        (_, true) => return Err(Failure::usage("--committed requires --to end")),
-        (ResetTo::Latest, false) => {
+    match (to, args.isolation.is_committed()) {
+        (ResetTo::Latest, false) => targets = high_watermarks(&admin, targets).await?,
+        (ResetTo::Latest, true) => {
             let is_reset = |topic: &str, number| {
                 targets.iter().any(|target| {
                     target.topic == topic
@@ -160,18 +168,12 @@ pub(super) async fn seek(args: SeekArgs) -> Result<(), Failure> {
                 })
             };
             if let Some(open) = open_transaction(&admin, is_reset).await {
-                let _ = writeln!(
-                    stderr(),
-                    "warning: {open}, and the group will skip its first records; add --committed to stop before it"
-                );
+                let _ = writeln!(stderr(), "note: {open}, so the group stops before it");
             }
         }
         _ => {}
     }
-    let outcomes = admin
-        .reset_group_offsets(&args.group, &targets, args.dry_run)
-        .await?;
-    print_reset(args.common.output, outcomes, args.dry_run)
+    print_reset(args.common.output, apply(targets).await?, dry_run)
 }
 
 /// Prints the outcome of a reset, and fails if any partition did.
@@ -226,12 +228,12 @@ pub(crate) fn print_reset(
     failed.map_or(Ok(()), |error| Err(failure_of(error)))
 }
 
-/// Replaces the targets with the last stable offsets of their partitions.
-async fn stable_targets(
+/// Replaces the targets with the high watermarks of their partitions.
+async fn high_watermarks(
     admin: &Admin,
     targets: Vec<ResetTarget>,
 ) -> Result<Vec<ResetTarget>, Failure> {
-    let (admin, mut stable) = (admin.with_isolation(Isolation::ReadCommitted), Vec::new());
+    let mut ends = Vec::new();
     for ResetTarget {
         topic,
         mut partitions,
@@ -246,14 +248,14 @@ async fn stable_targets(
             .map(|number| (number, Position::Latest))
             .collect();
         for end in admin.list_offsets(&topic, &items).await? {
-            stable.push(ResetTarget {
+            ends.push(ResetTarget {
                 topic: topic.clone(),
                 partitions: vec![end.partition],
                 to: ResetTo::Offset(end.offset),
             });
         }
     }
-    Ok(stable)
+    Ok(ends)
 }
 
 async fn warn_of_skipped(admin: &Admin, topic: &str, moved: usize, reason: &str) {

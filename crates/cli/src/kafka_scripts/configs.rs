@@ -1,4 +1,4 @@
-//! `kafka-configs`, for topics.
+//! `kafka-configs`, for topics and their defaults.
 
 use clap::{ArgGroup, Args};
 use timberline_kafka::messages::{describe_configs, incremental_alter_configs as alter};
@@ -7,14 +7,15 @@ use super::Bootstrap;
 use super::cluster::{Cluster, check};
 use crate::failure::Failure;
 
-/// Kafka's numbers for a topic as a resource, and for a setting of the topic itself as a source.
+/// Kafka's numbers for resources, and for a setting of the topic itself as a source.
 const TOPIC: i8 = 2;
+const BROKER: i8 = 4;
 const SET_ON_TOPIC: i8 = 1;
 /// Kafka's numbers for the operations on a setting.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 
-/// Change the settings of a topic.
+/// Change the settings of a topic, or the cluster's defaults for topics.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("changes").required(true).multiple(true))]
 pub(super) struct ConfigsArgs {
@@ -22,10 +23,13 @@ pub(super) struct ConfigsArgs {
     bootstrap: Bootstrap,
     #[arg(long, required = true)]
     alter: bool,
-    #[arg(long, value_parser = ["topics"], required_unless_present = "topic")]
+    #[arg(long, value_parser = ["topics", "brokers"], required_unless_present = "topic")]
     entity_type: Option<String>,
-    #[arg(long, value_name = "TOPIC", required_unless_present = "topic")]
+    #[arg(long, value_name = "TOPIC", required_unless_present_any = ["topic", "entity_default"])]
     entity_name: Option<String>,
+    /// With --entity-type brokers: change the cluster's defaults.
+    #[arg(long, conflicts_with_all = ["entity_name", "topic"], required_if_eq("entity_type", "brokers"))]
+    entity_default: bool,
     #[arg(long, conflicts_with = "entity_name")]
     topic: Option<String>,
     /// Settings to set. Put a value with commas in square brackets.
@@ -54,6 +58,11 @@ fn split_list(text: &str) -> impl Iterator<Item = &str> {
 
 pub(super) async fn run(args: &ConfigsArgs) -> Result<String, Failure> {
     let topic = (args.topic.clone().or(args.entity_name.clone())).unwrap_or_default();
+    if args.entity_default && args.entity_type.as_deref() != Some("brokers") {
+        return Err(Failure::usage(
+            "--entity-default requires --entity-type brokers",
+        ));
+    }
     let mut configs = Vec::new();
     for text in args.add_config.iter().flat_map(|list| split_list(list)) {
         let (name, value) = setting(text)?;
@@ -74,7 +83,7 @@ pub(super) async fn run(args: &ConfigsArgs) -> Result<String, Failure> {
     );
     let request = alter::Request {
         resources: vec![alter::AlterConfigsResource {
-            resource_type: TOPIC,
+            resource_type: if args.entity_default { BROKER } else { TOPIC },
             resource_name: topic.clone(),
             configs,
         }],
@@ -84,7 +93,10 @@ pub(super) async fn run(args: &ConfigsArgs) -> Result<String, Failure> {
     for result in cluster.request(&request, 1).await?.responses {
         check(result.error_code, result.error_message.as_deref())?;
     }
-    Ok(format!("Completed updating config for topic {topic}.\n"))
+    Ok(match args.entity_default {
+        true => "Completed updating default config for brokers in the cluster.\n".to_owned(),
+        false => format!("Completed updating config for topic {topic}.\n"),
+    })
 }
 
 /// The settings of the topic itself, as `KEY=VALUE,…`.

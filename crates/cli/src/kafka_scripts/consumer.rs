@@ -278,7 +278,8 @@ impl Reader<'_> {
             position = position.max(batch.next_offset);
         }
         let mut output = std::io::stdout().lock();
-        output.write_all(&lines).and_then(|()| output.flush())?;
+        crate::terminal::Destination::of_stdout().write(&mut output, &lines)?;
+        output.flush()?;
         self.positions.insert(partition.clone(), position);
         Ok(())
     }

@@ -65,7 +65,7 @@ use source::Source;
   echo hello | timberline produce greetings
   printf 'k1:v1\nk2:v2\n' | timberline produce pairs -K ':'
   echo k1: | timberline produce pairs -K ':' --tombstones
-  timberline consume a --committed --until-end -o jsonl | timberline produce b --format json
+  timberline consume a --until-end -o jsonl | timberline produce b --format json
   timberline produce prices --transactional-id import < prices.txt
   timberline produce files --file archive.tar --chunk 64KiB")]
 pub(crate) struct ProduceArgs {

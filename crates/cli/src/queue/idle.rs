@@ -9,6 +9,8 @@ use timberline_client::{Admin, QueuePartition, Reason, RecordFilter, RecordState
 
 use super::failure;
 use crate::failure::Failure;
+use crate::output::warn;
+use crate::values::count;
 
 /// How long a record may be ready without reaching the worker, before the worker fails.
 const READY_WAIT: Duration = Duration::from_secs(10);
@@ -69,6 +71,11 @@ impl<'a> IdleCheck<'a> {
                     )),
                 };
             }
+        }
+        let retrying: i64 = partitions.iter().map(|at| at.retrying).sum();
+        if retrying > 0 {
+            let records = count(retrying, "record");
+            warn(&format!("the queue still has {records} in back-off"));
         }
         Ok(true)
     }

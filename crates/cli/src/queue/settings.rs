@@ -31,11 +31,12 @@ struct SettingArgs {
     /// The number of attempts after which a record becomes a dead letter; 5 unless set.
     #[arg(long, value_name = "N")]
     attempts: Option<u32>,
-    /// The delays before the second, third and later attempts, such as 1s,10s,5m. The last repeats.
+    /// The delays before the second, third and later attempts, of which the last repeats;
+    /// 1s,10s,1m,5m unless set.
     #[arg(long, value_name = "TIME,…", value_delimiter = ',', value_parser = parse_duration)]
     backoff: Vec<Duration>,
-    /// The topic for records that are rejected or out of attempts, created if necessary. Without
-    /// one, they are dropped.
+    /// The topic for records that are rejected or out of attempts, created if necessary;
+    /// __dead-letters.QUEUE unless set.
     #[arg(long, value_name = "TOPIC", add = ArgValueCandidates::new(topics))]
     dead_letters: Option<String>,
     /// How long a worker may hold a record without renewing its lock; 30s unless set.
@@ -88,7 +89,8 @@ impl SettingArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  timberline queue create emails --attempts 3 --backoff 1s,10s --dead-letters emails-dead
+  timberline queue create emails
+  timberline queue create reports --attempts 3 --backoff 1s,10s --dead-letters reports-dead
   timberline queue create invoices --topic orders --from end --order key")]
 pub(super) struct CreateArgs {
     /// The queue's name, which Kafka clients use as their group ID.

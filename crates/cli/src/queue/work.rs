@@ -47,8 +47,7 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// worker dies. Ctrl-C waits for running commands; a second one kills them.
 ///
 /// The worker fails if it reaches no broker within --request-timeout. With --idle or --count, it also
-/// fails if it is interrupted, if a record ran out of attempts and was dropped, or if a lock was lost
-/// or an outcome is not confirmed.
+/// fails if it is interrupted, or if a lock was lost or an outcome is not confirmed.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -67,7 +66,7 @@ pub(super) struct WorkArgs {
     /// Exit after this many deliveries.
     #[arg(short = 'n', long, value_name = "N")]
     count: Option<u64>,
-    /// Exit once there has been nothing to do for this long.
+    /// Exit once there has been nothing to do for this long. Records in back-off stay in the queue.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     idle: Option<Duration>,
     /// Kill a command after this long, and release its record.
@@ -120,7 +119,7 @@ async fn write(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Re
 async fn print_value(value: Bytes) -> Result<ExitStatus, String> {
     let printed = write(move || {
         let mut output = stdout().lock();
-        output.write_all(&value)?;
+        crate::terminal::Destination::of_stdout().write(&mut output, &value)?;
         output.write_all(b"\n").and_then(|()| output.flush())
     });
     let printed = printed.await.map(|()| ExitStatus::default());
@@ -267,9 +266,7 @@ impl Tally {
                 "the queue dropped {} after the last attempt",
                 count(dropped, "record")
             ))
-            .next(
-                "Keep failed records with `timberline queue configure QUEUE --dead-letters TOPIC`.",
-            )),
+            .next("Upgrade the brokers, which then keep failed records.")),
         }
     }
 }
@@ -351,9 +348,7 @@ pub(super) async fn work(args: WorkArgs) -> Result<(), Failure> {
         && error.reason() == Some(Reason::UnknownGroup)
     {
         let queue = &args.queue;
-        warn(&format!(
-            "creating queue {queue}, which does not exist; it drops failed records unless `queue configure` has given it --dead-letters"
-        ));
+        warn(&format!("creating queue {queue}, which does not exist"));
     }
     if !args.topics.is_empty() {
         tokio::spawn(super::settings::warn_of_loop_with_topics(

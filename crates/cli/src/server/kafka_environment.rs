@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::Path;
 
 use timberline_broker::BrokerConfig;
 use timberline_broker::config::{ConfigError, Overrides, load};
@@ -39,6 +40,31 @@ struct Listener {
     name: String,
     host: String,
     port: u16,
+}
+
+/// Where the images of Apache, Confluent and Bitnami read a mounted configuration.
+const CONFIGURATION_DIRECTORIES: [&str; 7] = [
+    "mnt/shared/config",
+    "etc/kafka",
+    "etc/kafka/docker",
+    "opt/kafka/config",
+    "opt/kafka/config/kraft",
+    "bitnami/kafka/config",
+    "opt/bitnami/kafka/config",
+];
+
+/// Refuses a container that has a configuration file for Kafka below `root`. Its settings, such as
+/// authentication and retention, would not apply.
+pub(super) fn check_no_properties(root: &Path) -> Result<(), String> {
+    let mut files = (CONFIGURATION_DIRECTORIES.iter())
+        .map(|directory| root.join(directory).join("server.properties"));
+    match files.find(|file| file.exists()) {
+        Some(file) => Err(format!(
+            "{} is not read, so its settings would not apply. Replace it with KAFKA_… or TIMBERLINE_… variables, and remove the mount; see docs/migrating/kafka-image.md",
+            file.display()
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Translates an environment. With `kafka_defaults`, Kafka's default listener and partition count

@@ -216,3 +216,17 @@ fn a_single_voter_that_may_be_another_broker_is_reported() {
         assert_eq!(warnings.contains("a cluster of its own"), warns);
     }
 }
+
+#[test]
+fn a_mounted_server_properties_is_refused() {
+    let root = tempfile::tempdir().unwrap();
+    let directory = root.path().join("mnt/shared/config");
+    std::fs::create_dir_all(&directory).unwrap();
+    check_no_properties(root.path()).unwrap();
+    std::fs::write(directory.join("server.properties"), "super.users=User:a\n").unwrap();
+    let error = check_no_properties(root.path()).unwrap_err();
+    assert!(
+        error.contains("config/server.properties is not read"),
+        "{error}"
+    );
+}

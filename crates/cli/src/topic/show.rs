@@ -148,6 +148,7 @@ pub(super) fn description_table(topic: &TopicDescription, wide: bool) -> String 
     if !tiered.is_empty() {
         head.push(("tiered", tier::summary(&tiered)));
     }
+    head.extend(tier::only_in_store(reported()).map(|text| ("only in the store", text)));
     let head = key_values(&head);
     let rows = partitions
         .iter()
@@ -233,11 +234,12 @@ fn source_name(source: ConfigSource) -> &'static str {
         ConfigSource::Default => "default",
         ConfigSource::Broker => "broker",
         ConfigSource::Topic => "topic",
+        ConfigSource::Cluster => "cluster",
         _ => "unknown",
     }
 }
 
-pub(super) fn config_value(entries: &[ConfigEntry]) -> Value {
+pub(crate) fn config_value(entries: &[ConfigEntry]) -> Value {
     let entry = |entry: &ConfigEntry| {
         json!({
             "key": entry.key,
@@ -250,7 +252,7 @@ pub(super) fn config_value(entries: &[ConfigEntry]) -> Value {
     entries.iter().map(entry).collect()
 }
 
-pub(super) fn config_table(entries: &[ConfigEntry], wide: bool) -> String {
+pub(crate) fn config_table(entries: &[ConfigEntry], wide: bool) -> String {
     let mut headers = vec!["KEY", "VALUE", "SET BY"];
     if wide {
         headers.extend(["DEFAULT", "WHAT IT DOES"]);

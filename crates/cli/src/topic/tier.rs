@@ -1,10 +1,10 @@
 //! The tiered storage part of `timberline topic describe`.
 
 use serde_json::{Value, json};
-use timberline_client::TierStatus;
+use timberline_client::{PartitionState, TierStatus};
 
 use crate::output::columns;
-use crate::values::show_size;
+use crate::values::{count, show_size};
 
 pub(super) fn value(status: &TierStatus) -> Value {
     json!({
@@ -27,6 +27,21 @@ pub(super) fn summary(partitions: &[(i32, &TierStatus)]) -> String {
         sum(|status| status.pending_bytes),
     );
     format!("{remote} in the store, {pending} waiting for upload")
+}
+
+/// Describes the offsets that cannot be read without the store, if there are any.
+pub(super) fn only_in_store<'a>(
+    partitions: impl Iterator<Item = &'a PartitionState>,
+) -> Option<String> {
+    let remote = |state: &PartitionState| {
+        let offsets = state.tier.as_ref()?.local_start_offset - state.log_start_offset;
+        usize::try_from(offsets).ok().filter(|offsets| *offsets > 0)
+    };
+    let remote: Vec<usize> = partitions.filter_map(remote).collect();
+    (!remote.is_empty()).then(|| {
+        let offsets = count(remote.iter().sum::<usize>(), "offset");
+        format!("{offsets} in {}", count(remote.len(), "partition"))
+    })
 }
 
 /// A table of the partitions, followed by their errors.

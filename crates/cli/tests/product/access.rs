@@ -415,8 +415,7 @@ fn a_queue_needs_permissions_for_its_group_its_topic_and_its_dead_letters() {
         identity.run(&broker, &Vec::from_iter(command.split(' ')), "secret\n")
     };
     let admin = |command: &str| run_as(("admin", ""), command).ok();
-    run_as(("admin", ""), "queue create jobs").fails(0, &["warning"]);
-    for command in ["topic create dead", "produce jobs"] {
+    for command in ["queue create jobs", "topic create dead", "produce jobs"] {
         admin(command);
     }
     let created = admin("user create alice -o json").json();

@@ -77,7 +77,7 @@ fn topic_lifecycle() {
             "retention.ms=5",
             "--dry-run",
         ])
-        .fails(0, &["can delete existing records"]);
+        .fails(0, &["older than 5ms"]);
     broker
         .run(&[
             "topic",
@@ -516,7 +516,9 @@ fn settings_accept_units() {
         .run(&["topic", "create", "t", "-c", "retention.ms=7d"])
         .ok();
     let set = |setting| broker.run(&["topic", "config", "t", "--set", setting]);
-    let table = set("retention.bytes=1GiB").fails(0, &["above 1.0 GiB"]).out;
+    let table = set("retention.bytes=1GiB")
+        .fails(0, &["above 1024 MiB"])
+        .out;
     for (key, value) in [
         ("retention.ms ", "604800000"),
         ("retention.bytes ", "1073741824"),
@@ -528,7 +530,7 @@ fn settings_accept_units() {
         );
     }
     set("retention.ms=30d").ok();
-    set("retention.ms=7").fails(0, &["now deletes records that are older than 7ms"]);
+    set("retention.ms=7").fails(0, &["deletes records that are older than 7ms"]);
     set("retention.ms=6M").fails(1, &["INVALID_CONFIG"]);
 }
 

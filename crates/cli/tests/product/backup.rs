@@ -98,7 +98,7 @@ fn a_deleted_topic_is_restored_and_damage_is_found() {
     broker
         .run(&["cluster", "restore", url])
         .fails(1, &["not empty"]);
-    broker.run(&["user", "create", "alice", "-o", "json"]).ok();
+    broker.run(&["user", "create", "alice", "--prepare"]).ok();
     create();
     std::fs::remove_dir_all(Path::new(url).join("secrets")).unwrap();
     run_without_broker(["backup", "verify", url]).fails(3, &["DATA_DAMAGED"]);
@@ -213,8 +213,8 @@ fn a_bad_deployment_is_undone_by_topic_or_by_a_rollback() {
     });
     let deploy = || {
         broker.run_with(&["produce", "orders"], "garbage\n").ok();
-        run("group seek billing --to end");
-        run("queue reset emails --to end");
+        run("group seek billing --to end --yes");
+        run("queue reset emails --to end --yes");
     };
     let check = || {
         assert_eq!(run("consume orders --until-end").out, "a\nb\nc\n");
@@ -225,8 +225,8 @@ fn a_bad_deployment_is_undone_by_topic_or_by_a_rollback() {
     deploy();
     run("topic delete orders --yes");
     run(&format!("topic restore orders --as orders --at {point}"));
-    run(&format!("group seek billing --to-point {point}"));
-    run(&format!("queue reset emails --to-point {point}"));
+    run(&format!("group seek billing --to-point {point} --yes"));
+    run(&format!("queue reset emails --to-point {point} --yes"));
     check();
 
     deploy();

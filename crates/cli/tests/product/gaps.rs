@@ -23,7 +23,7 @@ fn run(broker: &Broker, line: &str) -> CommandOutput {
 
 fn await_values(broker: &Broker, is_expected: impl Fn(&str) -> bool) {
     wait_for("the topic's values", || {
-        is_expected(&run(broker, "consume t -e").out).then_some(())
+        is_expected(&run(broker, "consume t -e --uncommitted").out).then_some(())
     });
 }
 
@@ -50,7 +50,11 @@ fn markers_and_aborted_records_are_not_lag() {
     let broker = Broker::start();
     transactional_topic(&broker);
     for (offset, records) in [2, 1, 0, 0, 0, 0].into_iter().enumerate() {
-        run(&broker, &format!("group seek g --topic t --to {offset}")).ok();
+        run(
+            &broker,
+            &format!("group seek g --topic t --to {offset} --yes"),
+        )
+        .ok();
         let lag = run(&broker, "group lag g -o json").ok().json()[0].take();
         assert!(
             lag["lag"] == records && (lag["lag_ms"] == 0) == (records == 0),
@@ -71,10 +75,10 @@ fn tail_and_bench_count_records() {
     transactional_topic(&broker);
     for (flags, expected) in [
         ("0", ""),
-        ("1", "aborted\n"),
-        ("2", "b\naborted\n"),
-        ("1 --committed", "b\n"),
-        ("3 --committed", "a\nb\n"),
+        ("1 --uncommitted", "aborted\n"),
+        ("2 --uncommitted", "b\naborted\n"),
+        ("1", "b\n"),
+        ("3", "a\nb\n"),
     ] {
         assert_eq!(
             run(&broker, &format!("consume t -e --tail {flags}"))
@@ -86,7 +90,7 @@ fn tail_and_bench_count_records() {
     }
     assert_eq!(
         run(&broker, "bench consume t -o json").ok().json()["records"],
-        3
+        2
     );
 }
 
@@ -96,11 +100,15 @@ fn the_end_for_committed_readers_is_before_an_open_transaction() {
     let broker = Broker::start();
     transactional_topic(&broker);
     let open = begin(&broker, "billing");
-    run(&broker, "group seek g --topic t --to end").fails(0, &["billing", "--committed"]);
+    let seek = |flags| {
+        run(
+            &broker,
+            &format!("group seek g --topic t --to end -o json{flags}"),
+        )
+    };
+    assert_eq!(seek(" --uncommitted").ok().json()[0]["offset"], 6);
     assert_eq!(
-        run(&broker, "group seek g --to end --committed -o json")
-            .ok()
-            .json()[0]["offset"],
+        seek("").fails(0, &["billing", "stops before it"]).json()[0]["offset"],
         5
     );
     for command in ["topic describe t", "group describe g", "group lag g"] {
@@ -270,7 +278,7 @@ fn retention_in_one_cluster_is_no_difference_in_the_copy() {
     run(&source, "topic create t").ok();
     feed(&source, "produce t", "a\nb\n").ok();
     mirror("-e").fails(0, &[]);
-    run(&source, "topic config t --set retention.ms=1").fails(0, &["older than 1ms"]);
+    run(&source, "topic config t --set retention.ms=1 --yes").fails(0, &["older than 1ms"]);
     await_values(&source, str::is_empty);
     let verified = mirror("--verify").fails(0, &[]).out;
     assert!(

@@ -237,6 +237,7 @@ fn a_group_is_reset_and_deleted() {
         "1,2",
         "--to",
         "end",
+        "--yes",
     ])
     .ok();
     assert_eq!(offsets(), [4, 10, 10]);

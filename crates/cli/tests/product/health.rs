@@ -52,6 +52,7 @@ impl Embedded {
         config.kafka.listeners = timberline_broker::config::Setting::from_text(&named).unwrap();
         config.listen.peer = free_address();
         config.cluster.seeds = HostPorts(vec![config.listen.peer.to_string()]);
+        config.cluster.bootstrap_alone = true;
         config.tier.url = path("store").display().to_string();
         config.tier.delete_delay = Span(1_000);
         config.backup.interval = Span(1_000);
@@ -185,11 +186,11 @@ fn every_task_is_documented_and_its_failure_is_reported_everywhere() {
 #[test]
 fn acls_without_effect_are_a_warning() {
     let embedded = Embedded::start(|_| {});
-    for (change, warns) in [("add", true), ("remove", false)] {
+    for (change, warns) in [(&["add", "--prepare"][..], true), (&["remove"], false)] {
         embedded
-            .run(&["acl", change, "bob", "read", "topic:t"])
+            .run(&[&["acl"], change, &["bob", "read", "topic:t"]].concat())
             .ok();
-        wait_for(change, || {
+        wait_for(change[0], || {
             let text = embedded.run(&["cluster", "health"]).out;
             (text.contains("the ACLs have no effect") == warns).then_some(())
         });

@@ -76,7 +76,7 @@ fn an_import_whose_writer_is_interrupted_too_stores_no_partial_input() {
             .write_all(input.as_bytes())
             .unwrap();
         wait_for("the whole lines", || {
-            read("").ends_with("whole").then_some(())
+            read(" --uncommitted").ends_with("whole").then_some(())
         });
         // The reader of the output has ended too.
         let ran = interrupt_with(child, |child| {
@@ -95,7 +95,7 @@ fn an_interrupted_bounded_read_fails() {
     open.stdin.as_mut().unwrap().write_all(b"open\n").unwrap();
     wait_for("the record", || {
         broker
-            .run(&words("consume t -e"))
+            .run(&words("consume t -e --uncommitted"))
             .out
             .contains("open")
             .then_some(())
@@ -150,7 +150,7 @@ fn other_interrupted_commands_with_a_goal_fail() {
     open.stdin.as_mut().unwrap().write_all(b"open\n").unwrap();
     wait_for("the record", || {
         broker
-            .run(&words("consume t -e"))
+            .run(&words("consume t -e --uncommitted"))
             .out
             .contains("open")
             .then_some(())
@@ -240,7 +240,7 @@ fn at_terminal(broker: &Broker, line: &str, typed: &str) -> CommandOutput {
 }
 
 #[test]
-fn lower_retention_needs_confirmation_at_a_terminal_if_it_deletes_records() {
+fn lower_retention_needs_confirmation_if_it_deletes_records() {
     let broker = with_records(Broker::start(), "kept\n");
     let config = || broker.run(&words("topic config t -o json")).ok().out;
     let before = config();
@@ -252,11 +252,7 @@ fn lower_retention_needs_confirmation_at_a_terminal_if_it_deletes_records() {
         let ran = at_terminal(&broker, &format!("topic config t --set {setting}"), "no\n");
         ran.fails(
             1,
-            &[
-                "retention of t would delete",
-                warning,
-                "nothing was changed",
-            ],
+            &["retention of t deletes", warning, "nothing was changed"],
         );
     }
     assert_eq!(config(), before);
@@ -266,20 +262,21 @@ fn lower_retention_needs_confirmation_at_a_terminal_if_it_deletes_records() {
         "t --set retention.ms=3d",
         "t --set retention.bytes=1TiB",
         "t --set retention.ms=7 --dry-run",
-        "t --set retention.ms=7 --set cleanup.policy=compact",
         "empty --set retention.ms=7",
     ] {
         at_terminal(&broker, &format!("topic config {change}"), "no\n").fails(0, &[]);
     }
+    let compact = "topic config t --set retention.ms=7 --set cleanup.policy=compact --yes";
+    broker.run(&words(compact)).fails(0, &["compaction of t"]);
     at_terminal(&broker, "topic config t --reset cleanup.policy", "no\n")
         .fails(1, &["older than 7ms"]);
     assert_eq!(broker.run(&words("consume t -e")).ok().out, "kept\n");
 
     let lower =
         |minutes| format!("topic config t --reset cleanup.policy --set retention.ms={minutes}m");
-    at_terminal(&broker, &lower(30), "t\n").fails(0, &["Type the topic's name", "now deletes"]);
-    at_terminal(&broker, &format!("{} --yes", lower(20)), "no\n").fails(0, &["now deletes"]);
+    at_terminal(&broker, &lower(30), "t\n").fails(0, &["Type the topic's name", "deletes records"]);
+    at_terminal(&broker, &format!("{} --yes", lower(20)), "no\n").fails(0, &["deletes records"]);
     broker
         .run(&words(&lower(10)))
-        .fails(0, &["now deletes records that are older than 10m"]);
+        .fails(2, &["older than 10m", "--yes"]);
 }

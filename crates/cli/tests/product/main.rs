@@ -19,6 +19,7 @@ mod cluster;
 mod compaction;
 mod consume;
 mod debug;
+mod defaults;
 mod deploy;
 mod dev;
 mod drills;

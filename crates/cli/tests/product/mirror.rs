@@ -80,7 +80,7 @@ fn copy_with_kills(target: Broker) {
         .ok();
     source_broker
         .run(&["topic", "config", "t", "--set", "retention.ms=86461234"])
-        .fails(0, &["now deletes"]);
+        .fails(0, &["deletes records"]);
     for round in 0..6 {
         let before = length(&target, "t");
         let mut mirror = target

@@ -430,7 +430,8 @@ fn input_is_one_transaction_that_can_be_described_and_aborted() {
         broker.run(&committed).ok().out,
         "one\ntwo\nthree\nfour\nfive\n"
     );
-    assert!(broker.run(&read).ok().out.ends_with("five\nnever\n"));
+    let all = broker.run(&[&read[..], &["--uncommitted"]].concat());
+    assert!(all.ok().out.ends_with("five\nnever\n"));
 }
 
 #[test]

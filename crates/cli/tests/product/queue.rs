@@ -15,10 +15,6 @@ fn queue(broker: &Broker, arguments: &str) -> CommandOutput {
     ))
 }
 
-fn create_without_dead_letters(broker: &Broker, arguments: &str) {
-    queue(broker, &format!("create {arguments}")).fails(0, &["warning", "drops records"]);
-}
-
 fn describe(broker: &Broker, queue: &str) -> Value {
     broker
         .run(&["queue", "describe", queue, "-o", "json"])
@@ -84,7 +80,7 @@ fn a_compacted_topic_delivers_the_records_that_remain() {
     let broker = Broker::start_with(&["--set", "log.housekeeping_interval=100ms"]);
     let create = "topic create t -c cleanup.policy=compact -c max.compaction.lag.ms=1";
     broker.run(&Vec::from_iter(create.split(' '))).ok();
-    create_without_dead_letters(&broker, "q --topic t");
+    queue(&broker, "create q --topic t").ok();
     let produce = ["produce", "t", "--key-separator", ":"];
     broker.run_with(&produce, "a:1\nb:2\na:3\n").ok();
     wait_for("the topic is compacted", || {
@@ -102,7 +98,7 @@ fn a_compacted_topic_delivers_the_records_that_remain() {
 #[test]
 fn mistakes_are_rejected_with_their_cause() {
     let broker = Broker::start();
-    create_without_dead_letters(&broker, "jobs");
+    queue(&broker, "create jobs").ok();
     broker.run_with(&["produce", "jobs"], "a\n").ok();
     broker
         .run(&["consume", "jobs", "--group", "readers", "-e"])
@@ -117,7 +113,6 @@ fn mistakes_are_rejected_with_their_cause() {
         ),
         ("consume jobs --group jobs -e", 1, "is a queue"),
         ("queue configure jobs --attempts 0", 1, "from 1 to 1000"),
-        ("queue redrive jobs", 1, "no dead-letter topic"),
         (
             "queue create jobs --dead-letters jobs",
             2,
@@ -136,7 +131,7 @@ fn mistakes_are_rejected_with_their_cause() {
 #[test]
 fn a_damaged_record_is_reported_and_not_delivered() {
     let broker = Broker::start();
-    create_without_dead_letters(&broker, "t");
+    queue(&broker, "create t").ok();
     for value in ["first", "NEEDLE", "last"] {
         broker.run_with(&["produce", "t"], value).ok();
     }
@@ -179,7 +174,7 @@ fn a_damaged_record_is_reported_and_not_delivered() {
 #[test]
 fn records_in_an_added_partition_are_lag() {
     let broker = Broker::start();
-    create_without_dead_letters(&broker, "q");
+    queue(&broker, "create q").ok();
     broker
         .run(&["topic", "add-partitions", "q", "--total", "2"])
         .ok();
@@ -314,12 +309,9 @@ fn a_selective_redrive_leaves_the_other_dead_letters_for_later() {
 }
 
 #[test]
-fn drops_and_dead_letter_loops_are_not_silent() {
+fn dead_letter_loops_are_not_silent() {
     let broker = Broker::start();
-    create_without_dead_letters(&broker, "a --attempts 1");
-    broker.run_with(&["produce", "a"], "job\n").ok();
-    queue(&broker, "work a -q -n 1 -- false")
-        .fails(1, &["the record is dropped", "dropped 1 record"]);
+    queue(&broker, "create a --attempts 1").ok();
     queue(&broker, "configure a --dead-letters a").fails(1, &["cannot be its dead-letter topic"]);
     queue(&broker, "create b --dead-letters a").ok();
     queue(&broker, "work b --topic a -n 1").fails(1, &["its own dead-letter topic"]);
@@ -445,22 +437,6 @@ fn the_children_of_a_failed_command_end_with_it() {
 }
 
 #[test]
-fn a_drop_is_reported_according_to_the_settings_when_the_job_ends() {
-    let broker = Broker::start();
-    create_without_dead_letters(&broker, "q --attempts 5");
-    broker.run_with(&["produce", "q"], "a\n").ok();
-    let (began, may_end) = (broker.path("began"), broker.path("may-end"));
-    let mut command = broker.command(["queue", "work", "q", "-n", "1", "--", "sh", "-c"]);
-    command.arg(r#"touch "$0"; until [ -e "$1" ]; do sleep 0.1; done; sleep 2; exit 1"#);
-    command.args([&began, &may_end]);
-    let worker = spawn(command);
-    wait_for("the command", || began.exists().then_some(()));
-    queue(&broker, "configure q --attempts 1").ok();
-    File::create(may_end).unwrap();
-    finish(worker).fails(1, &["dropped 1 record"]);
-}
-
-#[test]
 fn a_short_idle_time_does_not_skip_ready_records() {
     let broker = Broker::start();
     queue(&broker, "create q --dead-letters dead").ok();
@@ -506,16 +482,6 @@ fn a_failed_copy_is_forgotten_when_its_record_is_discarded() {
 }
 
 #[test]
-fn a_signal_does_not_hide_a_dropped_record() {
-    let broker = Broker::start();
-    create_without_dead_letters(&broker, "q --attempts 1");
-    broker.run_with(&["produce", "q"], "a\n").ok();
-    let job = "kill $PPID; sleep 1; exit 1";
-    let worked = broker.run(&["queue", "work", "q", "-n", "2", "--", "sh", "-c", job]);
-    worked.fails(1, &["dropped 1 record"]);
-}
-
-#[test]
 fn dead_letters_that_a_redrive_cannot_find_are_reported() {
     let broker = Broker::start();
     let create =
@@ -548,9 +514,9 @@ fn a_new_queue_warns_of_the_dead_letters_of_its_predecessor() {
 }
 
 #[test]
-fn a_failure_whose_lock_a_crash_has_lost_is_not_reported_as_a_drop() {
+fn a_failure_whose_lock_a_crash_has_lost_is_not_confirmed() {
     let mut broker = Broker::start();
-    create_without_dead_letters(&broker, "q --attempts 1");
+    queue(&broker, "create q --attempts 1").ok();
     broker.run_with(&["produce", "q"], "a\n").ok();
     let running = broker.path("running");
     let mut command = broker.command(["queue", "work", "q", "-n", "1", "--", "sh", "-c"]);
@@ -561,8 +527,7 @@ fn a_failure_whose_lock_a_crash_has_lost_is_not_reported_as_a_drop() {
     broker.kill();
     std::fs::remove_file(running).unwrap();
     broker.spawn(&[]);
-    let worked = finish(worker).fails(1, &["not confirmed"]);
-    assert!(!worked.err.contains("is dropped"), "{}", worked.err);
+    finish(worker).fails(1, &["not confirmed"]);
 }
 
 #[test]

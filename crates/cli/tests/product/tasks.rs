@@ -52,7 +52,7 @@ fn topic_commands_take_lists_and_patterns() {
         [false, true]
     );
     let configured = run("topic config --regex a[12] --set retention.ms=12345678", "")
-        .fails(0, &["now deletes"]);
+        .fails(0, &["deletes records"]);
     assert_eq!(configured.out.matches("12345678").count(), 2);
     assert_eq!(
         run("topic describe --regex b.* -o json", "").ok().json()[0]["name"],

@@ -262,25 +262,45 @@ fn a_running_cluster_moves_to_tls_between_its_brokers() {
 }
 
 #[test]
-fn brokers_with_certificates_of_their_own_work_and_warn_until_they_are_named() {
+fn brokers_with_certificates_of_their_own_admit_no_other_service() {
     let dir = tempfile::tempdir().unwrap();
     let certs = Certificates::make(dir.path(), "ours");
-    let own = [1, 2, 3].map(|id| certs.other_server(&format!("log-{id}"), &[("PEER", "required")]));
+    let required = [("PEER", "required")];
+    let own = [1, 2, 3].map(|id| certs.other_server(&format!("log-{id}"), &required));
     let mut trio = Trio::start(&own[0]);
-    let warnings = |trio: &Trio| {
+    // Each broker finds the others' new certificates at their addresses.
+    for (id, environment) in (1..).zip(&own) {
+        trio.kill(id);
+        trio.restart(id, environment);
         trio.wait_healthy(&|_| {});
-        let health = run(trio.command(&["cluster", "health"]), b"").out;
-        health.contains("any server certificate")
-    };
-    for (names, warns) in [("", true), ("log-*", false)] {
-        for (id, environment) in (1..).zip(&own) {
-            let mut environment = environment.clone();
-            environment.push(("TIMBERLINE_TLS__PEER_NAMES".to_owned(), names.to_owned()));
-            trio.kill(id);
-            trio.restart(id, &environment);
-        }
-        wait_for("the warning", || (warnings(&trio) == warns).then_some(()));
     }
+
+    let wiki = certs.other_server("wiki", &[("PEER", "required"), ("PEER_NAMES", "*")]);
+    let (data, log) = (dir.path().join("wiki"), dir.path().join("wiki.log"));
+    let mut intruder = binary();
+    let address = timberline_test_support::free_address().to_string();
+    intruder.args(["server", "--broker-id", "4", "--peer-listen", &address]);
+    for listener in ["--grpc-listen", "--kafka-listen", "--http-listen"] {
+        intruder.args([listener, "127.0.0.1:0"]);
+    }
+    intruder.args([
+        "--seeds",
+        &trio.peer(1),
+        "--set",
+        "storage.journal_bytes=16MiB",
+    ]);
+    let output = fs::File::create(log).unwrap();
+    intruder.arg("--data-dir").arg(data).envs(wiki);
+    let mut intruder = intruder.stderr(output).spawn().unwrap();
+    let outcome = wait_for("a decision", || {
+        let brokers = run(trio.command(&["cluster", "brokers", "-o", "json"]), b"").out;
+        let is_refused = trio
+            .log(1)
+            .contains("has presented its common name \\\"wiki");
+        (is_refused || brokers.contains(&address)).then_some(is_refused)
+    });
+    intruder.kill().and_then(|()| intruder.wait()).unwrap();
+    assert!(outcome, "the wiki is a broker");
 }
 
 #[test]

@@ -43,6 +43,14 @@ impl Trio {
         self.addresses(id).kafka.unwrap().to_string()
     }
 
+    pub(crate) fn grpc(&self, id: u16) -> String {
+        self.addresses(id).grpc.to_string()
+    }
+
+    pub(crate) fn peer(&self, id: u16) -> String {
+        self.addresses(id).peer.to_string()
+    }
+
     /// Kills a broker.
     pub(crate) fn kill(&mut self, id: u16) {
         self.brokers.remove(&id);

@@ -138,7 +138,7 @@ fn a_password_that_nothing_checks_is_a_warning() {
     let broker = Broker::start();
     broker
         .run_with(
-            &["user", "create", "alice", "--password-stdin"],
+            &["user", "create", "alice", "--password-stdin", "--prepare"],
             "a long enough password\n",
         )
         .ok();

@@ -194,6 +194,15 @@ macro_rules! call {
 }
 
 impl Admin {
+    /// Returns a handle that can store passwords, ACLs and users' quotas while the brokers'
+    /// `access.mode` is `off`, although they have no effect until it is turned on. Otherwise, those
+    /// calls fail with `INVALID_ARGUMENT`.
+    #[must_use]
+    pub fn preparing_access(mut self, prepares: bool) -> Admin {
+        self.prepares_access = prepares;
+        self
+    }
+
     /// Creates a user or changes the password. Only SCRAM verifiers are sent to the brokers.
     ///
     /// # Errors
@@ -223,6 +232,7 @@ impl Admin {
                 name: user.to_owned(),
                 set: both.map(credential).to_vec(),
                 remove: Vec::new(),
+                prepare: self.prepares_access,
             };
             call!(self, "AlterUser", alter_user, request).map(drop)
         })
@@ -240,6 +250,7 @@ impl Admin {
             let request = v1::AlterUserRequest {
                 request_id: request_id(),
                 name: user.to_owned(),
+                prepare: false,
                 set: Vec::new(),
                 remove: match credentials.is_empty() {
                     true => vec![v1::ScramMechanism::Sha256.into()],
@@ -276,6 +287,7 @@ impl Admin {
                 request_id: request_id(),
                 add: add.iter().map(Acl::to_wire).collect(),
                 remove: remove.iter().map(Acl::to_wire).collect(),
+                prepare: self.prepares_access,
             };
             call!(self, "AlterAcls", alter_acls, request).map(drop)
         })
@@ -305,6 +317,7 @@ impl Admin {
             let quota = quota.clone();
             let request = v1::AlterQuotaRequest {
                 request_id: request_id(),
+                prepare: self.prepares_access,
                 quota: Some(v1::Quota {
                     user: quota.user,
                     client_id: quota.client_id,

@@ -31,7 +31,21 @@ pub struct TopicPreview {
     pub warnings: Vec<String>,
     /// The configuration after [`TopicChange::Configure`].
     pub config: Vec<ConfigEntry>,
+    /// Whether the change can delete existing records, or strand the old values of keys.
+    pub is_destructive: bool,
     precondition: String,
+}
+
+impl From<v1::TopicPreview> for TopicPreview {
+    fn from(wire: v1::TopicPreview) -> TopicPreview {
+        TopicPreview {
+            // A broker of 0.1.5 only warns.
+            is_destructive: wire.is_destructive.unwrap_or(!wire.warnings.is_empty()),
+            warnings: wire.warnings.into_iter().map(warning).collect(),
+            config: wire.entries.into_iter().map(Into::into).collect(),
+            precondition: wire.precondition,
+        }
+    }
 }
 
 /// The settings for [`Admin::configure_queue`] and [`Admin::create_queue`].
@@ -141,11 +155,60 @@ impl Admin {
         Box::pin(async move {
             let wire = call!(self.client, "PreviewTopicChange" admin preview_topic_change, request)
                 .await?;
-            Ok(TopicPreview {
-                warnings: wire.warnings.into_iter().map(warning).collect(),
-                config: wire.entries.into_iter().map(Into::into).collect(),
-                precondition: wire.precondition,
-            })
+            Ok(wire.into())
+        })
+    }
+
+    /// The values that apply to the topics that do not set a key.
+    ///
+    /// # Errors
+    /// No broker responds, or it denies the request.
+    pub fn topic_defaults(&self) -> BoxFuture<'_, Result<Vec<ConfigEntry>>> {
+        Box::pin(async move {
+            let request = v1::DescribeTopicDefaultsRequest {};
+            let wire =
+                call!(self.client, "DescribeTopicDefaults" admin describe_topic_defaults, request)
+                    .await?;
+            Ok(wire.entries.into_iter().map(Into::into).collect())
+        })
+    }
+
+    /// Changes the defaults for topics, and returns them.
+    ///
+    /// # Errors
+    /// `INVALID_CONFIG`, or `NOT_SUPPORTED` below feature level 22.
+    pub fn alter_topic_defaults(
+        &self,
+        list: &[ConfigChange],
+    ) -> BoxFuture<'_, Result<Vec<ConfigEntry>>> {
+        let altered = self.change_defaults(list, false);
+        Box::pin(async move { Ok(altered.await?.config) })
+    }
+
+    /// Describes the effects of [`Admin::alter_topic_defaults`], and changes nothing.
+    ///
+    /// # Errors
+    /// Those of that method.
+    pub fn preview_topic_defaults(
+        &self,
+        list: &[ConfigChange],
+    ) -> BoxFuture<'_, Result<TopicPreview>> {
+        self.change_defaults(list, true)
+    }
+
+    fn change_defaults(
+        &self,
+        list: &[ConfigChange],
+        validate_only: bool,
+    ) -> BoxFuture<'_, Result<TopicPreview>> {
+        let request = v1::AlterTopicDefaultsRequest {
+            request_id: request_id(),
+            changes: changes(list),
+            validate_only,
+        };
+        Box::pin(async move {
+            let wire = call!(self.client, "AlterTopicDefaults" admin alter_topic_defaults, request);
+            Ok(wire.await?.into())
         })
     }
 

@@ -9,6 +9,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
 use tokio::time::{Instant, sleep_until};
 
+use crate::ConfigSource;
 use crate::admin::Admin;
 use crate::admin::queues::{DEAD_LETTER_TOPIC, call};
 use crate::connection::Connection;
@@ -213,6 +214,12 @@ impl Admin {
                 .into());
             };
             let (mut total, mut due) = (Redrive::default(), Instant::now());
+            // The default topic is created for the first dead letter.
+            if topic.source == ConfigSource::Default
+                && self.describe_queue(group).await?.awaiting_redrive == Some(0)
+            {
+                return Ok(total);
+            }
             for partition in &self.client.fetch_topic(&topic.value).await?.info.partitions {
                 let mut request = options.request(group, partition.partition);
                 while let size @ 1.. = options.page_size(total.handled()) {

@@ -17,14 +17,15 @@ use super::{ConsumedRecord, Position, RecordBatch};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::ids::by_id;
-use crate::options::ConsumerOptions;
+use crate::options::{ConsumerOptions, Isolation};
 
 /// While no batch arrives, the interval between checks for outages and for positions that were reset.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Client {
     /// Reads all partitions of a topic from a position up to their current end. It needs no group and commits
-    /// nothing. With read-committed isolation, the end is the start of the oldest open transaction.
+    /// nothing. With read-committed isolation, the end is the start of the oldest open transaction, which
+    /// is logged and is in [`TopicReader::held_back`].
     ///
     /// Cancel-safe.
     ///
@@ -41,7 +42,7 @@ impl Client {
         let timeout = client.options().request_timeout;
         let view = client.fetch_topic(topic).await?;
         let topic_id = view.info.topic_id.0;
-        let offsets = async |position| {
+        let offsets = async |client: &Client, position| {
             let items =
                 Vec::from_iter((0..view.leaders.len() as i32).map(|number| (number, position)));
             let found =
@@ -50,9 +51,20 @@ impl Client {
         };
         let starts = match from {
             Position::Offset(offset) => vec![offset; view.leaders.len()],
-            _ => offsets(from).await?,
+            _ => offsets(&client, from).await?,
         };
-        let ends = BTreeMap::from_iter((0..).zip(offsets(Position::Latest).await?));
+        let uncommitted = self.with_isolation(Isolation::ReadUncommitted);
+        let written = offsets(&uncommitted, Position::Latest).await?;
+        let ends = match options.isolation {
+            Isolation::ReadCommitted => offsets(&client, Position::Latest).await?,
+            Isolation::ReadUncommitted => written.clone(),
+        };
+        let ends = BTreeMap::from_iter((0..).zip(ends));
+        let held_back = (ends.iter().zip(written)).filter(|((_, end), written)| *end < written);
+        let held_back = Vec::from_iter(held_back.map(|((partition, _), _)| *partition));
+        if !held_back.is_empty() {
+            tracing::warn!(topic, partitions = ?held_back, "the read ends before an open transaction");
+        }
         let topic: Arc<str> = topic.into();
         let mut reader = Reader::start(client, options, UnknownTopicPolicy::Fail);
         let unread = (0..)
@@ -70,6 +82,7 @@ impl Client {
             topic_id,
             reader,
             ends,
+            held_back,
             outage_timeout: timeout,
             current: None,
             failure: None,
@@ -84,6 +97,7 @@ pub struct TopicReader {
     /// Reads the partitions that have not reached their end.
     reader: Reader,
     ends: BTreeMap<i32, i64>,
+    held_back: Vec<i32>,
     outage_timeout: Duration,
     current: Option<(RecordBatch, Records)>,
     /// A partition cannot be read to its end.
@@ -100,6 +114,11 @@ impl fmt::Debug for TopicReader {
 }
 
 impl TopicReader {
+    /// The partitions in which the read ends early, at an open transaction.
+    pub fn held_back(&self) -> &[i32] {
+        &self.held_back
+    }
+
     /// Returns the next record, or `None` when all partitions have been read to their end.
     ///
     /// Cancel-safe: no record is lost when the future is dropped.

@@ -37,6 +37,7 @@ use crate::consumer::driver::UnknownTopicPolicy;
 use crate::consumer::reader::{PartitionStart, Reader, Slot};
 use crate::consumer::{ConsumedRecord, Outage, RecordBatch};
 use crate::error::{Error, Result};
+use crate::options::OffsetReset;
 use core::TopicIdPartition;
 use listener::ListenerHandle;
 use options::check_subscription;
@@ -144,7 +145,11 @@ impl GroupConsumer {
     ) -> GroupConsumer {
         let (group, commits) = (options.group.clone(), options.auto_commit.is_some());
         let mut fetch = options.fetch.clone();
-        fetch.offset_reset = options.out_of_range.unwrap_or(options.offset_reset);
+        fetch.offset_reset = options.out_of_range.unwrap_or(match options.offset_reset {
+            OffsetReset::Error => OffsetReset::Error,
+            // A group that has started must not skip the records that remain.
+            OffsetReset::Earliest | OffsetReset::Latest => OffsetReset::Earliest,
+        });
         let mailbox = Arc::new(Mailbox::default());
         let (commands, pending): (Commands, _) = driver::commands();
         let committer = Committer::new(commands);

@@ -68,7 +68,8 @@ pub struct GroupOptions {
     /// member joined are always read from the start. Default: earliest.
     pub offset_reset: OffsetReset,
     /// Where to continue if the position is not in the log, for example because retention has deleted
-    /// unread records. Default: `None`, which applies `offset_reset`.
+    /// unread records. Default: `None`, which continues at the first retained record, unless
+    /// `offset_reset` is [`OffsetReset::Error`].
     pub out_of_range: Option<OffsetReset>,
     /// Fetch options. Their `offset_reset` is ignored.
     pub fetch: ConsumerOptions,

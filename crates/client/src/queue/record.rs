@@ -43,7 +43,7 @@ pub struct QueueRecord {
     pub lock_duration: Duration,
     /// Whether a release finishes the record.
     pub is_final_attempt: bool,
-    /// Whether the queue has no dead-letter topic, and so drops rejected and exhausted records.
+    /// Whether rejected and exhausted records are dropped. Only brokers up to 0.1.5 do that.
     pub drops_failures: bool,
     received_at: Instant,
     doubts: watch::Receiver<()>,
@@ -147,8 +147,8 @@ impl QueueRecord {
         self.send(verdict)
     }
 
-    /// Like [`fail`](Self::fail). Returns whether the queue has dropped the record, which depends on
-    /// its settings now, not those at the delivery. Fails if that is unknown, because the
+    /// Like [`fail`](Self::fail). Returns whether the queue has dropped the record, which only
+    /// brokers up to 0.1.5 do. Fails if that is unknown, because the
     /// acknowledgement had to be repeated and then found no lock.
     pub fn fail_and_check(self, reason: &str) -> impl Future<Output = Result<bool>> + use<> {
         self.send_failure(AcknowledgeType::Release, reason)

@@ -92,8 +92,8 @@ async fn manual_commits_lose_no_record() {
 async fn concurrent_handlers_lose_no_record_and_commit_when_stopped() {
     let (broker, next) = is_at_least_once("process").await;
     let output = next.stop();
-    // The recipe also receives the aborted records. Each of them and its marker take an offset.
-    assert!(output.contains(ABORTED));
+    // Each aborted record and its marker take an offset.
+    assert!(!output.contains(ABORTED));
     let offsets = broker
         .client()
         .await
@@ -161,7 +161,7 @@ async fn a_handler_that_blocks_the_runtime_does_not_end_the_session() {
         )
         .await
         .unwrap();
-    assert_eq!(std::iter::from_fn(|| handled.try_recv().ok()).count(), 110);
+    assert_eq!(std::iter::from_fn(|| handled.try_recv().ok()).count(), 100);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -202,7 +202,7 @@ async fn reading_to_the_end_stops_after_a_transaction_marker() {
     let mut broker = Broker::start();
     orders(&broker).await;
     let output = broker.example("recipes", &["to-end"]).wait_for_exit();
-    assert_eq!(output.lines().count(), 110, "{output}");
+    assert_eq!(output.lines().count(), 100, "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -75,6 +75,20 @@ impl AdminService for Admin {
         Ok(Response::new(v1::DeleteTopicResponse { topic_id }))
     }
 
+    async fn describe_topic_defaults(
+        &self,
+        _: Request<v1::DescribeTopicDefaultsRequest>,
+    ) -> Result<Response<v1::DescribeConfigResponse>, Status> {
+        Err(unscripted())
+    }
+
+    async fn alter_topic_defaults(
+        &self,
+        _: Request<v1::AlterTopicDefaultsRequest>,
+    ) -> Result<Response<v1::TopicPreview>, Status> {
+        Err(unscripted())
+    }
+
     async fn force_recover_partition(
         &self,
         _: Request<v1::ForceRecoverPartitionRequest>,

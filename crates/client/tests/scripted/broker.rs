@@ -700,7 +700,7 @@ impl ConsumerService for Services {
                 ));
             };
             let offset = match item.at {
-                Some(At::Latest(_)) => log.end,
+                Some(At::Latest(_) | At::Stable(_)) => log.end,
                 Some(At::TimestampMs(ms)) => {
                     let found = log
                         .batches

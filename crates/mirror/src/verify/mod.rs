@@ -75,7 +75,7 @@ impl Mirror {
         mut report: impl FnMut(&Verification),
     ) -> Result<Verification, Error> {
         let mut view = self.source.fetch_metadata().await?;
-        self.check_requested_topics(&view)?;
+        self.check_requested_topics(&view).await?;
         let notes = self.omitted_delays(&view).await?;
         view.topics
             .retain(|name, topic| self.options.includes(name, topic.is_internal));

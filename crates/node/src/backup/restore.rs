@@ -1,11 +1,13 @@
 //! Restores clusters and topics from restore points.
 //!
-//! One metadata command (`command`) creates the topics from a point (`source`), with some `differences`.
+//! One metadata command (`command`) creates the topics from a point (`source`), with some `differences`
+//! and the records' `ages`.
 //! `plan` prepares and commits it, for each `kind` of restore, and `promotion` for a standby.
 //! Each leader then completes its log (`load`),
 //! and `tiering` copies the uploaded objects. All progress is in the logs, so a restore
 //! continues after any failure. This module collects the progress and records its end.
 
+mod ages;
 pub(super) mod command;
 mod differences;
 mod kind;
@@ -240,7 +242,7 @@ pub(crate) async fn resume_retention(
 /// Checks that compaction could run in a topic whose policy becomes `compact` alone.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` while restored records are only in the store, or a leader's error.
+/// `INVALID_ARGUMENT` while the log lacks segments for restored records, or a leader's error.
 pub(crate) async fn check_compactable(
     replicas: &LocalReplicas,
     topic: &Topic,
@@ -270,7 +272,7 @@ pub(crate) async fn check_compactable(
             return Err(ApiError::invalid(
                 "cleanup.policy",
                 format!(
-                    "topic {} cannot be compacted while restored records are only in the store; use \
+                    "topic {} cannot be compacted until its restored records have expired; use \
                      `compact,delete`, or restore it again with `timberline topic restore --download`",
                     topic.name
                 ),
@@ -354,7 +356,7 @@ async fn finish(backup: &Backup, task: &Task) {
         });
         // A longer pause would also keep the records that were written after the restore.
         let due = paused.iter().filter(|topic| {
-            let config = TopicConfig::resolve(&topic.config, &replicas.metadata.bounds.defaults);
+            let config = TopicConfig::resolve(&topic.config, &replicas.metadata.defaults());
             let pause_ms = config.retention_ms.map_or(pause_ms, |ms| ms.min(pause_ms));
             ages.is_over(topic.created_at_ms, pause_ms) && !loading.contains(&topic.name)
         });

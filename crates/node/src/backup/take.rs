@@ -14,6 +14,7 @@ use timberline_proto::internal_topics::is_backed_up;
 use timberline_state::metadata::plan::{self, BACKUP_LEVEL};
 use timberline_state::metadata::role;
 use timberline_state::metadata::table::{Table, Topic, id_bytes};
+use timberline_state::topic::defaults::inherited;
 use timberline_tier::backup::{
     Archive, Barrier, BarrierFailure, PackRef, PointInfo, Resumed, SavedTopic,
 };
@@ -443,7 +444,7 @@ fn describe(
         topics: topics.collect(),
         settings: settings.into_bytes(),
         secrets_crc: None,
-        defaults: backup.replicas.metadata.bounds.defaults.values(),
+        defaults: inherited(&backup.replicas.metadata.defaults()),
     };
     (info, (!users.users.is_empty()).then(|| users.into_bytes()))
 }

@@ -48,10 +48,18 @@ pub enum WarningSubject {
     UncertainTails,
     /// A topic that allows larger batches than this broker accepts.
     BatchSize,
+    /// Defaults for topics in this broker's file that do not apply.
+    Defaults,
+    /// Settings that differ between brokers.
+    Disagreement,
+    /// An only seed that would create a second cluster.
+    BootstrapAlone,
     /// Topics that should be compacted, but are not.
     Compaction,
     /// Objects in the store that are lost or corrupt.
     TierDamage,
+    /// Restored records that are not on this broker's disk yet.
+    OnlyInStore,
     /// A store that rejects writes for lack of space.
     TierFull,
     /// A copy of this cluster that uses the same objects.

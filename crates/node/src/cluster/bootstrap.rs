@@ -8,6 +8,8 @@
 //!
 //! If all seeds have lost their data, only the other brokers know that the cluster exists. They keep
 //! calling the seeds, and such a call also prevents the bootstrap: the seed joins through the caller.
+//! An only seed cannot tell a first start from a new disk while those brokers are down. It therefore also
+//! needs another broker without a cluster, or `cluster.bootstrap_alone`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -22,6 +24,7 @@ use uuid::Uuid;
 use super::identity::{DirectoryHistory, Identity, OwnCluster};
 use super::seeds::ambiguity;
 use crate::Error;
+use crate::base::config::{BrokerConfig, TlsUse};
 use crate::base::tasks::Task;
 use crate::peer::{PeerInfo, Peers, check_release};
 use crate::replication::partition::{cluster_id, metadata_node};
@@ -75,11 +78,11 @@ pub(crate) enum Discovery {
 pub(crate) async fn discover(
     node: &Arc<Identity>,
     peers: &Peers,
-    seeds: &[String],
+    config: &BrokerConfig,
     directory: Uuid,
     report: impl Fn(Option<String>),
 ) -> Result<Discovery, Error> {
-    let me = node.identity();
+    let (me, seeds) = (node.identity(), &config.cluster.seeds.0[..]);
     let started = Instant::now();
     let mut refused_since = None;
     let mut logged = started;
@@ -134,6 +137,8 @@ pub(crate) async fn discover(
             reason
         } else if let Some(reason) = ambiguity(&responses, seeds, &me).await {
             reason
+        } else if let Some(reason) = lone_seed(node, peers, config, &known).await? {
+            reason
         } else if let Some(entry) = initial_membership(&known, &me)? {
             if is_listening {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -142,12 +147,7 @@ pub(crate) async fn discover(
             for response in &known {
                 trust_responder(node, response);
             }
-            if entry.result.voters.len() == 1 && seeds.len() > 1 {
-                tracing::warn!(
-                    ?seeds,
-                    "this broker is bootstrapping a cluster by itself because all seeds resolve to it. If they should be other brokers, correct their names and start all brokers with empty data directories"
-                );
-            }
+            announce(config, &entry);
             node.set_own_cluster(OwnCluster {
                 cluster_id: cluster_id(&entry).to_string(),
                 bootstrap_entry: entry.encode(),
@@ -174,6 +174,51 @@ pub(crate) async fn discover(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Says that a cluster is about to be created, so that a wrong data directory does not pass for a restart.
+pub(crate) fn announce(config: &BrokerConfig, entry: &ConfigEntry) {
+    let dir = &config.storage.data_dir;
+    tracing::info!(
+        cluster = %cluster_id(entry),
+        "creating a new cluster without topics, because {} has none",
+        std::path::absolute(dir).as_ref().unwrap_or(dir).display()
+    );
+}
+
+/// Why this broker cannot bootstrap a cluster, if it is the only seed.
+async fn lone_seed(
+    node: &Identity,
+    peers: &Peers,
+    config: &BrokerConfig,
+    seeds: &[&pb::StatusResponse],
+) -> Result<Option<String>, Error> {
+    let (me, entry) = (
+        node.identity(),
+        initial_membership(seeds, &node.identity())?,
+    );
+    if config.cluster.bootstrap_alone || entry.is_none_or(|entry| entry.result.voters.len() > 1) {
+        return Ok(None);
+    }
+    let is_new = |response: &pb::StatusResponse| {
+        let is_other = |other: &pb::PeerIdentity| other.broker_id != me.broker_id;
+        response.founded.is_empty()
+            && !response.has_lost_cluster
+            && response.answerer.as_ref().is_some_and(is_other)
+    };
+    let responses = poll_seeds(node, peers, &node.newcomers(), &me).await;
+    if responses.iter().flatten().any(is_new) {
+        return Ok(None);
+    }
+    let admitted = match config.tls.peer {
+        TlsUse::Required => {
+            ", and a certificate that has this broker's name or is in tls.peer_names"
+        }
+        _ => "",
+    };
+    Ok(Some(format!(
+        "cluster.seeds names only this broker, which cannot tell whether its cluster exists. Start another broker with the same seeds{admitted}. To create a new cluster without one, start this broker once with --bootstrap-alone"
+    )))
 }
 
 /// Periodically reports that the broker is waiting for its cluster's metadata, and which seeds are

@@ -9,7 +9,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_proto::v1::{InitProducerRequest, InitProducerResponse};
 use timberline_state::metadata::plan::{self, Registration};
-use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MIN};
+use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MIN, settings_from};
 use timberline_storage::Store;
 use uuid::Uuid;
 
@@ -41,6 +41,7 @@ fn registration(identity: &pb::PeerIdentity) -> Option<Registration> {
             id: identity.boot_id,
         }),
         kafka: identity.kafka.clone().map(Into::into),
+        settings: settings_from(&identity.settings),
     })
 }
 

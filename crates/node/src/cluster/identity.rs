@@ -50,6 +50,8 @@ pub(crate) struct Identity {
     /// Peer addresses of brokers that called this one as a member or seed of their cluster before it
     /// had a cluster itself.
     callers: Mutex<BTreeSet<String>>,
+    /// Peer addresses of brokers with the same seeds that called this one while neither had a cluster.
+    newcomers: Mutex<BTreeSet<String>>,
 }
 
 /// The cluster that this broker belongs to.
@@ -92,6 +94,7 @@ impl Identity {
             advertised: Mutex::default(),
             own_seeds: Mutex::default(),
             callers: Mutex::default(),
+            newcomers: Mutex::default(),
         })
     }
 
@@ -269,6 +272,23 @@ impl Identity {
     /// The addresses of [`Identity::record_caller`].
     pub(crate) fn callers(&self) -> Vec<String> {
         self.callers.lock().iter().cloned().collect()
+    }
+
+    /// Records a call from a broker without a cluster.
+    pub(crate) fn record_newcomer(&self, caller: &pb::PeerIdentity) {
+        let seeds = |identity: &pb::PeerIdentity| BTreeSet::from_iter(identity.seeds.clone());
+        let mut newcomers = self.newcomers.lock();
+        if caller.directory_id != self.identity.directory_id
+            && seeds(caller) == seeds(&self.identity)
+            && newcomers.len() < CALLERS_MAX
+        {
+            newcomers.insert(caller.peer_address.clone());
+        }
+    }
+
+    /// The addresses of [`Identity::record_newcomer`].
+    pub(crate) fn newcomers(&self) -> Vec<String> {
+        self.newcomers.lock().iter().cloned().collect()
     }
 
     /// Whether a seed is known to be this broker.

@@ -54,7 +54,8 @@ fn build(revision: u64, table: &Table) -> Topics {
             id: TopicId(topic.id.as_u128()),
             name: Arc::from(topic.name.as_str()),
             internal: is_internal(&topic.name),
-            is_delay_topic: target_of(&topic.config).is_some(),
+            is_hidden: target_of(&topic.config).is_some()
+                || table.inherited_acls().contains_key(&topic.name),
             racks: racks.collect(),
         };
         topics.insert(view);

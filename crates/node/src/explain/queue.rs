@@ -450,7 +450,7 @@ pub(crate) fn diagnose_queue(
         ),
         (
             totals().map(|totals| totals.dropped).sum(),
-            "dropped because the queue had no dead-letter topic",
+            "dropped by an earlier release, because the queue had no dead-letter topic",
         ),
         (
             totals().map(|totals| totals.discarded).sum(),

@@ -106,6 +106,10 @@ peer_calls! {
     CHECK_STORE CheckStore "internal.CheckStore": pb::CheckStoreRequest => v1::BrokerStoreReport;
     /// Sends commands to a queue coordinator.
     QUEUE Queue "internal.QueueCommands": pb::QueueCommands => pb::QueueReplies;
+    /// Records whether a queue has Timberline's default back-off.
+    MARK_NATIVE_QUEUE MarkNativeQueue "internal.MarkNativeQueue": pb::MarkNativeQueue => ();
+    /// Creates a queue's default dead-letter topic.
+    PROVIDE_DEAD_LETTER_TOPIC ProvideDeadLetterTopic "internal.ProvideDeadLetterTopic": pb::ProvideDeadLetterTopic => ();
     /// Makes a leader load a share partition.
     ACTIVATE_QUEUE ActivateQueue "internal.ActivateSharePartition": pb::ActivateSharePartition => ();
     /// Makes the receiver deliver nothing to a queue's worker.

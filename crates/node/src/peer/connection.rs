@@ -15,7 +15,7 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use socket2::SockRef;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_tls::{ClientTls, Outgoing, dial_prepared};
+use timberline_tls::{BrokerTls, Outgoing, dial_prepared};
 use tokio::net::TcpSocket;
 use tokio::task::AbortHandle;
 use tonic::body::Body;
@@ -137,7 +137,7 @@ impl Connection {
         address: &str,
         own: Option<SocketAddr>,
         purpose: ConnectionKind,
-        tls: Option<ClientTls>,
+        tls: Option<Arc<BrokerTls>>,
         packets: &Arc<PacketSize>,
     ) -> Result<Connection, Failure> {
         let failed = |cause: &dyn std::fmt::Display| Failure::from(unreachable(address, cause));
@@ -173,7 +173,7 @@ impl Connection {
             let socket = match &tls {
                 None => Outgoing::Plain(socket),
                 Some(tls) => {
-                    let shaken = tls.shake_hands(address, socket).await;
+                    let shaken = tls.call_peer(address, socket).await;
                     shaken.map_err(|error| failed(&error))?
                 }
             };

@@ -57,7 +57,7 @@ use timberline_proto::internal as pb;
 use timberline_proto::internal::peer_call_service_client::PeerCallServiceClient;
 use timberline_replica::SendCapacity;
 use timberline_runtime::sync::{Mutex, RwLock};
-use timberline_tls::{BrokerTls, ClientTls};
+use timberline_tls::BrokerTls;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
@@ -153,7 +153,7 @@ pub(crate) async fn ask_status(
     tls: Option<&Arc<BrokerTls>>,
     request: pb::StatusRequest,
 ) -> Result<pb::StatusResponse, ApiError> {
-    let transport = (None, tls.map(|tls| tls.caller()));
+    let transport = (None, tls.cloned());
     call(address, STATUS_TIMEOUT, transport, async |mut client| {
         client.status(request).await
     })
@@ -164,7 +164,7 @@ pub(crate) async fn ask_status(
 pub(crate) struct SegmentConnection {
     address: String,
     connection: Connection,
-    tls: Option<ClientTls>,
+    tls: Option<Arc<BrokerTls>>,
 }
 
 impl SegmentConnection {
@@ -650,8 +650,8 @@ impl Peers {
         self.shared.identity.broker_id
     }
 
-    fn tls(&self) -> Option<ClientTls> {
-        self.shared.tls.as_ref().map(|tls| tls.caller())
+    fn tls(&self) -> Option<Arc<BrokerTls>> {
+        self.shared.tls.clone()
     }
 
     fn listener(&self) -> SocketAddr {
@@ -736,7 +736,7 @@ impl Peers {
 }
 
 /// An existing connection, and the TLS settings for opening a new one.
-type Transport = (Option<Connection>, Option<ClientTls>);
+type Transport = (Option<Connection>, Option<Arc<BrokerTls>>);
 
 /// Makes a unary call on the existing connection, or on a new one if there is none.
 async fn call<R>(

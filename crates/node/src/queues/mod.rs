@@ -11,6 +11,7 @@
 //! - `monitor`: adds lag to descriptions, and watches the queues that this broker coordinates.
 
 mod coordinators;
+pub(crate) mod defaults;
 pub(crate) mod isolation;
 pub(crate) mod leader;
 pub(crate) mod metrics;

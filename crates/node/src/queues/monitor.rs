@@ -15,6 +15,7 @@ use timberline_runtime::sync::Mutex;
 use timberline_state::metadata::table::topic_id;
 use timberline_state::queues::PARTITIONS;
 use timberline_state::queues::redriven::Redriven;
+use timberline_state::topic::dead_letters;
 
 use super::coordinators::command;
 use super::isolation::Presences;
@@ -139,16 +140,16 @@ pub(crate) async fn add_dead_letters(
     let (mut queries, mut counts) = (Vec::new(), Vec::new());
     {
         let table = replicas.metadata.table();
-        let topic_of = |group: &str| table.group_config(group).settings.dead_letter_topic.clone();
         let mut users = HashMap::<String, usize>::new();
-        for name in table
-            .configured_groups()
-            .filter_map(|group| topic_of(group))
-        {
-            *users.entry(name).or_default() += 1;
+        for group in table.configured_groups() {
+            *users.entry(table.dead_letter_topic_of(group)).or_default() += 1;
         }
         for queue in queues.iter_mut() {
-            let topic = topic_of(&queue.group_id).and_then(|name| table.topic_named(&name));
+            let name = table.dead_letter_topic_of(&queue.group_id);
+            let topic = table.topic_named(&name);
+            if topic.is_none() && name == dead_letters::default_name(&queue.group_id) {
+                queue.awaiting_redrive = Some(0);
+            }
             queue.shares_dead_letter_topic =
                 topic.is_some_and(|topic| users.get(&topic.name) > Some(&1));
             counts.push(topic.map_or(0, |topic| topic.partitions.len()));
@@ -232,8 +233,8 @@ fn needs_leader(replicas: &LocalReplicas, partition: &QueuePartition) -> bool {
 pub(crate) struct Monitor {
     led: Arc<SharePartitions>,
     workers: Arc<Presences>,
-    /// The dropped and the lost records of each queue at the previous pass.
-    losses: Mutex<HashMap<String, (i64, i64)>>,
+    /// The lost records of each queue at the previous pass.
+    losses: Mutex<HashMap<String, i64>>,
     interval: Duration,
     /// The result of the latest pass, oldest record first.
     latest: Mutex<Vec<Arc<DescribeQueueResponse>>>,
@@ -334,24 +335,15 @@ impl Monitor {
         let before = std::mem::take(&mut *losses);
         for queue in queues {
             let totals = queue.partitions.iter().filter_map(|at| at.totals);
-            let after = totals.fold((0, 0), |sum, at| (sum.0 + at.dropped, sum.1 + at.lost));
-            let group = &queue.group_id;
-            let (known, (dropped, lost)) = (before.get(group).copied().unwrap_or_default(), after);
-            if dropped > known.0 {
-                tracing::warn!(
-                    group,
-                    total = dropped,
-                    "a queue has dropped failed records, because it had no dead-letter topic"
-                );
-            }
-            if lost > known.1 {
+            let (group, lost) = (&queue.group_id, totals.map(|at| at.lost).sum::<i64>());
+            if lost > before.get(group).copied().unwrap_or_default() {
                 tracing::warn!(
                     group,
                     total = lost,
                     "a queue has lost unfinished records to retention or a trim"
                 );
             }
-            losses.insert(group.clone(), after);
+            losses.insert(group.clone(), lost);
         }
     }
 

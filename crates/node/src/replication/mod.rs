@@ -10,6 +10,7 @@
 
 pub(crate) mod ack;
 pub(crate) mod damage;
+pub(crate) mod downloads;
 pub(crate) mod handover;
 pub(crate) mod leadership;
 pub(crate) mod live;

@@ -21,6 +21,7 @@ use timberline_tier::{
 use tokio::sync::{Notify, Semaphore, oneshot};
 
 use crate::base::config::{BrokerConfig, TierCredentials};
+use crate::replication::downloads::Downloads;
 use crate::replication::partition::{Partition, TopicHandle};
 
 /// The cache's directory within the data directory.
@@ -148,6 +149,7 @@ pub(crate) type SkipRequest = (
 pub(crate) struct Tier {
     /// `None` without `tier.url`.
     pub(crate) store: Option<TierStore>,
+    pub(crate) downloads: Arc<Downloads>,
     pub(crate) progress: Mutex<HashMap<ReplicaId, Progress>>,
     pub(crate) skips: Mutex<HashMap<ReplicaId, SkipRequest>>,
     /// On the controller: why restore points cannot be written, and since when.
@@ -251,6 +253,7 @@ impl Tier {
         });
         Tier {
             store,
+            downloads: Arc::new(Downloads::new(&config.storage.data_dir)),
             progress: Mutex::default(),
             skips: Mutex::default(),
             point_error: Mutex::default(),
@@ -274,7 +277,7 @@ impl Tier {
 
     /// A partition's objects.
     pub(crate) fn remote(&self, partition: &Partition) -> Result<Remote, Error> {
-        remote(self.bucket(), partition)
+        remote(self.bucket(), &self.downloads, partition)
     }
 
     /// Reads a part of a replica's progress.
@@ -346,6 +349,7 @@ impl Tier {
     pub(crate) fn lookups(&self) -> Lookups {
         Lookups {
             bucket: self.bucket(),
+            downloads: Arc::clone(&self.downloads),
             deadline: Instant::now() + LOOKUP_TIMEOUT,
         }
     }
@@ -420,7 +424,7 @@ impl Tier {
             format!("offsets {:?} are damaged: {}", damage.offsets, damage.what)
         };
         Some(v1::TierStatus {
-            local_start_offset: log.segments().local_start(),
+            local_start_offset: self.downloads.local_start(partition),
             uploaded_offset: uploaded,
             remote_bytes: pointer.bytes as i64,
             remote_segments: pointer.segments as i64,
@@ -441,14 +445,19 @@ impl Tier {
     }
 }
 
-fn remote(bucket: Result<Arc<Bucket>, Error>, partition: &Partition) -> Result<Remote, Error> {
+fn remote(
+    bucket: Result<Arc<Bucket>, Error>,
+    downloads: &Downloads,
+    partition: &Partition,
+) -> Result<Remote, Error> {
     match &partition.restored {
         Some(restored) => Remote::restored(
             &bucket?,
             &partition.log,
             &origins(&restored.topic),
             restored.pointer,
-        ),
+        )
+        .map(|remote| remote.with_copy(downloads.of(partition))),
         None => Ok(Remote::new(&bucket?, &partition.log)),
     }
 }
@@ -457,6 +466,7 @@ fn remote(bucket: Result<Arc<Bucket>, Error>, partition: &Partition) -> Result<R
 #[derive(Clone)]
 pub(crate) struct Lookups {
     bucket: Result<Arc<Bucket>, Error>,
+    downloads: Arc<Downloads>,
     deadline: Instant,
 }
 
@@ -465,7 +475,7 @@ impl Lookups {
     pub(crate) fn history(&self, partition: &Partition) -> History {
         History::new(
             &partition.log,
-            remote(self.bucket.clone(), partition),
+            remote(self.bucket.clone(), &self.downloads, partition),
             self.deadline,
         )
     }

@@ -2,9 +2,10 @@
 //!
 //! `tasks`: the background tasks. `maintenance`: retention and checks. `recovery`: opens the store, cluster, metadata and
 //! replicas. `identity`: the data directory's owner. `descriptors`: open file limits. `stop`:
-//! shutdown. `warn`: runtime warnings. `peer_calls`: messages from other brokers. `unclean_recovery`:
+//! shutdown. `warn`, `agreement`: runtime warnings. `peer_calls`: messages from other brokers. `unclean_recovery`:
 //! offline recovery of a metadata log that has lost its majority.
 
+mod agreement;
 mod descriptors;
 mod identity;
 mod maintenance;
@@ -33,6 +34,7 @@ use crate::base::config::{BrokerConfig, TlsUse};
 use crate::base::lifecycle::Lifecycle;
 use crate::base::listen::Listener;
 use crate::base::metrics::Metrics;
+use crate::base::warnings::WarningSubject;
 use crate::node::Node;
 use crate::peer::PEER_CONNECTIONS_MAX;
 use crate::replication::metadata::committed::Committed;
@@ -119,6 +121,10 @@ impl RunningNode {
                 brokers,
                 "this broker belongs to a cluster and cannot reach the other brokers: cluster.seeds is empty"
             );
+        }
+        if node.config.cluster.bootstrap_alone && brokers > 1 {
+            let text = "with a new disk, this broker would create a second cluster; remove cluster.bootstrap_alone (--bootstrap-alone)";
+            (node.lifecycle.warnings).set(WarningSubject::BootstrapAlone, Some(text.to_owned()));
         }
         running.tasks.extend(tasks::start_maintenance(&node));
         Ok(running)

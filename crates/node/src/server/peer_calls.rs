@@ -31,7 +31,7 @@ use crate::peer::calls::{Inbound, Text};
 use crate::peer::{
     Condition, Hello, NO_CLUSTER_YET, PeerHandler, PeerInfo, Peers, ShardHeartbeats, check_release,
 };
-use crate::queues::{QUEUES_TOPIC, leader};
+use crate::queues::{QUEUES_TOPIC, defaults, leader};
 use crate::registry;
 use crate::replication::leadership::Topology;
 use crate::replication::partition::{METADATA_REPLICA, metadata_tag};
@@ -160,6 +160,16 @@ impl PeerCalls {
                 .map(encode),
             Inbound::Queue(request, encode) => {
                 node.queues.coordinators.respond(request).await.map(encode)
+            }
+            Inbound::MarkNativeQueue(request, encode) => {
+                defaults::mark_native(&node.controller, request)
+                    .await
+                    .map(encode)
+            }
+            Inbound::ProvideDeadLetterTopic(request, encode) => {
+                defaults::provide_dead_letter_topic(&node.controller, request)
+                    .await
+                    .map(encode)
             }
             Inbound::ActivateQueue(request, encode) => {
                 node.queues.led.activate(&request).map(encode)
@@ -447,8 +457,10 @@ impl PeerHandler for PeerCalls {
             None => None,
         };
         let requester = request.asker.as_ref();
-        if let Some(member) = requester.filter(|requester| !requester.cluster_id.is_empty()) {
-            (self.identity).record_caller(&member.peer_address, &member.seeds);
+        match requester {
+            Some(new) if new.cluster_id.is_empty() => self.identity.record_newcomer(new),
+            Some(member) => (self.identity).record_caller(&member.peer_address, &member.seeds),
+            None => {}
         }
         // Without this response, an older seed cannot bootstrap a cluster with this broker.
         if self.identity.own_cluster().is_none() {

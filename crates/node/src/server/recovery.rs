@@ -8,7 +8,9 @@ use timberline_consensus::{ConfigEntry, Member, Timing};
 use timberline_proto::internal::{self as pb};
 use timberline_runtime::thread::JoinHandle as Thread;
 use timberline_state::metadata::plan::Bounds;
-use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, id_bytes};
+use timberline_state::metadata::table::{
+    Boot, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, id_bytes, settings_to,
+};
 use timberline_storage::{RaftLog, Running, Store};
 use timberline_tier::Service;
 use timberline_tls::BrokerTls;
@@ -215,6 +217,7 @@ impl BaseComponents {
             feature_level_min: FEATURE_LEVEL_MIN,
             feature_level_max: FEATURE_LEVEL_MAX,
             version: crate::base::version::current().to_owned(),
+            settings: settings_to(&config.registered_settings()),
             ..pb::PeerIdentity::default()
         };
         let identity = Identity::new(identity, data, boot, Arc::clone(&topology));
@@ -366,6 +369,7 @@ impl BaseComponents {
         }
         let Some(peers) = self.topology.peers() else {
             let entry = ConfigEntry::bootstrap(vec![me]);
+            bootstrap::announce(&self.config, &entry);
             self.identity.set_own_cluster(OwnCluster {
                 cluster_id: cluster_id(&entry).to_string(),
                 bootstrap_entry: entry.encode(),
@@ -378,7 +382,7 @@ impl BaseComponents {
             false => DirectoryHistory::Hidden,
         });
         let report = |waits_for| self.lifecycle.set_wait_reason(waits_for);
-        match bootstrap::discover(&self.identity, peers, seeds, directory, report).await? {
+        match bootstrap::discover(&self.identity, peers, &self.config, directory, report).await? {
             // The repair will fetch this entry with the other lost entries.
             Discovery::Bootstrap(_) if log.broken().is_some() => Ok(()),
             // Use time 0, because the entry must be identical on all brokers.

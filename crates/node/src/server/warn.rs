@@ -6,9 +6,10 @@
 use std::sync::Arc;
 
 use timberline_proto::levels::COMPACTION_LEVEL;
-use timberline_state::topic::config;
+use timberline_state::topic::config::{self, TopicConfig};
 use timberline_storage::Store;
 
+use super::agreement;
 use crate::base::api_errors::PERMISSION_ADVICE;
 use crate::base::config::{AccessMode, BrokerConfig};
 use crate::base::lifecycle::Lifecycle;
@@ -40,6 +41,11 @@ pub(super) fn update(replicas: &LocalReplicas, config: &BrokerConfig, lifecycle:
         WarningSubject::BatchSize,
         batch_size(config, &replicas.metadata),
     );
+    let (metadata, is_controller) = (&replicas.metadata, replicas.metadata.is_controller());
+    let overridden = agreement::overridden_defaults(&metadata.table(), &metadata.bounds.defaults);
+    warnings.set(WarningSubject::Defaults, overridden);
+    let differing = is_controller.then(|| agreement::disagreements(&metadata.table()));
+    warnings.set(WarningSubject::Disagreement, differing.flatten());
 }
 
 fn unused_restrictions(config: &BrokerConfig, metadata: &Frontend) -> Option<String> {
@@ -158,7 +164,7 @@ fn batch_size(config: &BrokerConfig, metadata: &Frontend) -> Option<String> {
     })?;
     let (limit, default) = (
         config.limits.message_bytes_max,
-        metadata.bounds.defaults.max_message_bytes,
+        TopicConfig::resolve(&Default::default(), &metadata.defaults()).max_message_bytes,
     );
     Some(format!(
         "topic {topic} has {KEY}={value}, more than this broker's limits.message_bytes_max of {limit}: as a leader, this broker rejects batches above {default} bytes. Give all brokers the same limit"

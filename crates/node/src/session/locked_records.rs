@@ -66,7 +66,7 @@ impl LockedRecords {
                     delivery_count,
                     lock_ms: settings.lock_ms.into(),
                     is_final_attempt: delivery_count >= settings.delivery_limit.into(),
-                    drops_failures: settings.dead_letter_topic.is_none(),
+                    drops_failures: false,
                     receipt: receipt.encode_to_vec().into(),
                 });
             }

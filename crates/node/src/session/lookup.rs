@@ -91,9 +91,15 @@ impl Session {
         Some(self.node.directory.by_name(name)?.id)
     }
 
-    /// The IDs of all delay topics.
-    pub fn delay_topics(&self) -> BTreeSet<Uuid> {
-        self.node.directory.delay_topics()
+    /// The IDs of the topics that no pattern matches: delay topics and default dead-letter topics.
+    pub fn hidden_topics(&self) -> BTreeSet<Uuid> {
+        let (mut hidden, table) = (
+            self.node.directory.delay_topics(),
+            self.node.metadata.table(),
+        );
+        let names = table.inherited_acls().keys();
+        hidden.extend(names.filter_map(|name| Some(table.topic_named(name)?.id)));
+        hidden
     }
 
     /// Looks up a topic's name by ID.

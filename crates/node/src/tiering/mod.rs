@@ -4,8 +4,10 @@
 //! A pass finds the replicas that have work, without making requests. Each then gets a task, at
 //! most one at a time. The decisions themselves are in `timberline_tier`. `upkeep` does the work
 //! that belongs to no partition, with the `probe` and the store's `identity`. `verify` checks the
-//! store on request, and `report` updates the health report.
+//! store on request, and `report` updates the health report. `download` brings restored records back
+//! to the disks.
 
+mod download;
 pub(crate) mod identity;
 pub(crate) mod metrics;
 mod probe;
@@ -107,6 +109,9 @@ pub(crate) fn start(
         tasks.push(lifecycle.spawn("store-probe", |task| {
             let (controller, backup, config) = handles();
             async move { probe::run(&controller, &backup.replicas, &config, &task).await }
+        }));
+        tasks.push(lifecycle.spawn("store-download", |task| {
+            download::run(Arc::clone(&backup.replicas), Arc::clone(lifecycle), task)
         }));
         tasks.push(lifecycle.spawn("store-cleanup", |task| {
             let (controller, backup, config) = handles();
@@ -294,7 +299,6 @@ impl TieredReplica {
             retention_bytes: (config.retention_bytes)
                 .filter(|_| !has_restored_objects || config.compaction.is_none()),
             retention_ms: config.retention_ms,
-            retention_min_ms: config.retention_min_ms(),
         }
     }
 

@@ -215,7 +215,7 @@ pub struct RestoreOrigin {
     #[prost(uint32, optional, tag = "5")]
     pub partitions: ::core::option::Option<u32>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RestoredPartition {
     #[prost(int64, tag = "1")]
     pub log_start: i64,
@@ -224,6 +224,17 @@ pub struct RestoredPartition {
     /// The tier pointer with which the log starts. If empty, all records are replayed.
     #[prost(bytes = "bytes", tag = "3")]
     pub pointer: ::prost::bytes::Bytes,
+    /// From feature level 22, if all records are replayed: some of their ages, in offset order.
+    #[prost(message, repeated, tag = "4")]
+    pub ages: ::prost::alloc::vec::Vec<SourceAge>,
+}
+/// The source had appended all records below `end` by this time.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SourceAge {
+    #[prost(int64, tag = "1")]
+    pub end: i64,
+    #[prost(int64, tag = "2")]
+    pub appended_ms: i64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpdateRestores {
@@ -952,7 +963,7 @@ pub struct MetadataCommand {
     pub request_id: ::prost::alloc::string::String,
     #[prost(
         oneof = "metadata_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37"
     )]
     pub command: ::core::option::Option<metadata_command::Command>,
 }
@@ -1043,7 +1054,23 @@ pub mod metadata_command {
         /// Requires feature level 21. Also pins the point at which the cluster is replaced.
         #[prost(message, tag = "36")]
         SetRole(super::ClusterRole),
+        /// Requires feature level 22. Replaces the defaults that administrators have set.
+        #[prost(message, tag = "37")]
+        SetTopicDefaults(super::TopicDefaults),
     }
+}
+/// Values of topic keys, ordered by key.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TopicDefaults {
+    #[prost(message, repeated, tag = "1")]
+    pub values: ::prost::alloc::vec::Vec<Setting>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Setting {
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
 }
 /// The racks that should lead, in order of preference.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1100,6 +1127,10 @@ pub struct RegisterBroker {
     /// Absent if not reported.
     #[prost(message, optional, tag = "13")]
     pub kafka: ::core::option::Option<KafkaAddresses>,
+    /// The file's defaults for topics, by topic key, and the settings that all brokers should share. Brokers
+    /// up to 0.1.5 neither report nor keep them.
+    #[prost(message, repeated, tag = "14")]
+    pub settings: ::prost::alloc::vec::Vec<Setting>,
 }
 /// HOST:PORT advertised to Kafka clients on each listener. Empty if the listener does not exist.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1557,6 +1588,11 @@ pub struct MetadataImage {
     /// Only in restore points: `RestoredFrom.producer_id_offset`.
     #[prost(int64, tag = "28")]
     pub producer_id_offset: i64,
+    /// For each default, the value that deletes least of all that brokers have registered.
+    #[prost(message, repeated, tag = "29")]
+    pub adopted_defaults: ::prost::alloc::vec::Vec<Setting>,
+    #[prost(message, repeated, tag = "30")]
+    pub topic_defaults: ::prost::alloc::vec::Vec<Setting>,
 }
 /// A partial MetadataCommand, sufficient to recognize a snapshot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2078,6 +2114,9 @@ pub struct PeerIdentity {
     /// As in RegisterBroker. A broker that sends none, or one before 0.1.5, is refused.
     #[prost(string, tag = "14")]
     pub version: ::prost::alloc::string::String,
+    /// As in RegisterBroker.
+    #[prost(message, repeated, tag = "15")]
+    pub settings: ::prost::alloc::vec::Vec<Setting>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerAddress {
@@ -3763,6 +3802,23 @@ pub struct Receipt {
     pub offset: i64,
     #[prost(fixed64, tag = "4")]
     pub token: u64,
+}
+/// Makes the controller create a queue's default dead-letter topic, or prepare it for another source.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProvideDeadLetterTopic {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    /// The topic of the dead letters' originals.
+    #[prost(string, tag = "2")]
+    pub source: ::prost::alloc::string::String,
+}
+/// Makes the controller record whether anything but Kafka's clients has used a queue.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MarkNativeQueue {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub is_native: bool,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

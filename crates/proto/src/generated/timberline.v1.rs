@@ -975,6 +975,9 @@ pub struct FetchOnceResponse {
     pub high_watermark: i64,
     #[prost(int64, tag = "4")]
     pub log_start_offset: i64,
+    /// An open transaction holds back the records from `next_offset` to `high_watermark`.
+    #[prost(bool, tag = "5")]
+    pub awaits_transaction: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListOffsetsRequest {
@@ -1048,8 +1051,11 @@ pub struct ListOffsetsResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Isolation {
+    /// Means ISOLATION_READ_COMMITTED.
     Unspecified = 0,
+    /// Includes the records of aborted and open transactions.
     ReadUncommitted = 1,
+    /// Omits aborted transactions, and waits at the first record of an open one.
     ReadCommitted = 2,
 }
 impl Isolation {
@@ -2961,6 +2967,17 @@ pub struct OperationEvent {
     #[prost(message, optional, tag = "5")]
     pub partition: ::core::option::Option<TopicPartition>,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DescribeTopicDefaultsRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AlterTopicDefaultsRequest {
+    #[prost(string, tag = "1")]
+    pub request_id: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<ConfigChange>,
+    #[prost(bool, tag = "3")]
+    pub validate_only: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PreviewTopicChangeRequest {
     #[prost(string, tag = "1")]
@@ -2986,6 +3003,9 @@ pub struct TopicPreview {
     /// Identifies the topic, its number of partitions and its configuration.
     #[prost(string, tag = "4")]
     pub precondition: ::prost::alloc::string::String,
+    /// The change can delete records that exist, or strand the old values of keys. Brokers up to 0.1.5 omit this.
+    #[prost(bool, optional, tag = "5")]
+    pub is_destructive: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangedSetting {
@@ -3012,6 +3032,8 @@ pub enum ConfigSource {
     Default = 1,
     Broker = 2,
     Topic = 3,
+    /// A default that `AlterTopicDefaults` has set. A topic's own entries report it as DEFAULT.
+    Cluster = 4,
 }
 impl ConfigSource {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3024,6 +3046,7 @@ impl ConfigSource {
             Self::Default => "CONFIG_SOURCE_DEFAULT",
             Self::Broker => "CONFIG_SOURCE_BROKER",
             Self::Topic => "CONFIG_SOURCE_TOPIC",
+            Self::Cluster => "CONFIG_SOURCE_CLUSTER",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3033,6 +3056,7 @@ impl ConfigSource {
             "CONFIG_SOURCE_DEFAULT" => Some(Self::Default),
             "CONFIG_SOURCE_BROKER" => Some(Self::Broker),
             "CONFIG_SOURCE_TOPIC" => Some(Self::Topic),
+            "CONFIG_SOURCE_CLUSTER" => Some(Self::Cluster),
             _ => None,
         }
     }
@@ -3770,6 +3794,62 @@ pub mod admin_service_client {
             let untyped = req.map(crate::unary::Outgoing::new);
             crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
+        /// Lists the values that apply to the topics that do not set a key.
+        pub async fn describe_topic_defaults(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DescribeTopicDefaultsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeConfigResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/DescribeTopicDefaults",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "timberline.v1.AdminService",
+                        "DescribeTopicDefaults",
+                    ),
+                );
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
+        }
+        /// Changes them. Requires feature level 22. Only a validation returns warnings.
+        pub async fn alter_topic_defaults(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AlterTopicDefaultsRequest>,
+        ) -> std::result::Result<tonic::Response<super::TopicPreview>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.AdminService/AlterTopicDefaults",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.AdminService", "AlterTopicDefaults"),
+                );
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
+        }
         /// Adds or removes replicas of every partition of a topic. Requires feature level 15.
         pub async fn set_replication_factor(
             &mut self,
@@ -4232,6 +4312,19 @@ pub mod admin_service_server {
             tonic::Response<super::SetLeaderRacksResponse>,
             tonic::Status,
         >;
+        /// Lists the values that apply to the topics that do not set a key.
+        async fn describe_topic_defaults(
+            &self,
+            request: tonic::Request<super::DescribeTopicDefaultsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeConfigResponse>,
+            tonic::Status,
+        >;
+        /// Changes them. Requires feature level 22. Only a validation returns warnings.
+        async fn alter_topic_defaults(
+            &self,
+            request: tonic::Request<super::AlterTopicDefaultsRequest>,
+        ) -> std::result::Result<tonic::Response<super::TopicPreview>, tonic::Status>;
         /// Adds or removes replicas of every partition of a topic. Requires feature level 15.
         async fn set_replication_factor(
             &self,
@@ -5158,6 +5251,101 @@ pub mod admin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetLeaderRacksSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.AdminService/DescribeTopicDefaults" => {
+                    #[allow(non_camel_case_types)]
+                    struct DescribeTopicDefaultsSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::DescribeTopicDefaultsRequest>
+                    for DescribeTopicDefaultsSvc<T> {
+                        type Response = super::DescribeConfigResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DescribeTopicDefaultsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::describe_topic_defaults(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DescribeTopicDefaultsSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.AdminService/AlterTopicDefaults" => {
+                    #[allow(non_camel_case_types)]
+                    struct AlterTopicDefaultsSvc<T: AdminService>(pub Arc<T>);
+                    impl<
+                        T: AdminService,
+                    > tonic::server::UnaryService<super::AlterTopicDefaultsRequest>
+                    for AlterTopicDefaultsSvc<T> {
+                        type Response = super::TopicPreview;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AlterTopicDefaultsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AdminService>::alter_topic_defaults(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AlterTopicDefaultsSvc(inner);
                         let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -7593,6 +7781,10 @@ pub struct AlterUserRequest {
     pub set: ::prost::alloc::vec::Vec<ScramCredential>,
     #[prost(enumeration = "ScramMechanism", repeated, tag = "4")]
     pub remove: ::prost::alloc::vec::Vec<i32>,
+    /// While `access.mode` is `off`, a password can be set only with this flag, because that has
+    /// no effect yet.
+    #[prost(bool, tag = "5")]
+    pub prepare: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AlterUserResponse {}
@@ -7645,6 +7837,10 @@ pub struct AlterAclsRequest {
     pub add: ::prost::alloc::vec::Vec<Acl>,
     #[prost(message, repeated, tag = "3")]
     pub remove: ::prost::alloc::vec::Vec<Acl>,
+    /// While `access.mode` is `off`, ACLs can be added only with this flag, because that has
+    /// no effect yet.
+    #[prost(bool, tag = "4")]
+    pub prepare: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AlterAclsResponse {}
@@ -7703,6 +7899,10 @@ pub struct AlterQuotaRequest {
     pub request_id: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub quota: ::core::option::Option<Quota>,
+    /// While `access.mode` is `off`, a user's quota can be set only with this flag, because that has
+    /// no effect yet.
+    #[prost(bool, tag = "3")]
+    pub prepare: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AlterQuotaResponse {}
@@ -12979,7 +13179,7 @@ pub struct QueueRecord {
     /// A release finishes the record.
     #[prost(bool, tag = "7")]
     pub is_final_attempt: bool,
-    /// The queue has no dead-letter topic, so a record that is rejected or out of attempts is dropped.
+    /// A record that is rejected or out of attempts is dropped. Only brokers up to 0.1.5 do that.
     #[prost(bool, tag = "8")]
     pub drops_failures: bool,
 }
@@ -13037,7 +13237,7 @@ pub struct AcknowledgeResult {
     /// LOCK_LOST and ALREADY_FINISHED are final. After a retriable error the outcome is unknown.
     #[prost(message, optional, tag = "1")]
     pub error: ::core::option::Option<ItemError>,
-    /// Whether the acknowledgement made the queue drop the record.
+    /// Whether the acknowledgement made the queue drop the record. Only brokers up to 0.1.5 do that.
     #[prost(bool, optional, tag = "2")]
     pub is_dropped: ::core::option::Option<bool>,
 }

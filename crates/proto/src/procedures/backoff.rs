@@ -21,6 +21,10 @@ pub(super) fn check<'a>(
             .or(entry(key).map(|entry| &entry.default_value)),
         None => entry(key).map(|entry| &entry.value),
     };
+    // The default back-off ends early where retention requires that.
+    if after(BACKOFF) == entry(BACKOFF).map(|entry| &entry.default_value) {
+        return Ok(None);
+    }
     let steps = after(BACKOFF).into_iter().flat_map(|text| text.split(','));
     let mut steps =
         Vec::from_iter(steps.filter_map(|step| step.trim().parse::<u32>().ok().map(u64::from)));

@@ -4,10 +4,7 @@ use super::{Calls, WARNING_TIMEOUT, describe_delays, list_queues, named, warning
 use crate::error::ApiError;
 use crate::v1::{self, ConfigSource};
 
-/// A change of a setting whose key has one of these can delete records.
-const DELETING_KEYS: [&str; 4] = ["retention", "cleanup", "compaction", "remote."];
-
-/// Returns the preview without its precondition.
+/// Returns the preview without its precondition and the effects on existing records.
 ///
 /// # Errors
 /// Those of `DescribeConfig`, if the request has changes.
@@ -30,13 +27,6 @@ pub async fn preview_topic_change(
                 .iter()
                 .filter_map(|change| apply(&mut preview.entries, change)),
         );
-    }
-    for v1::ChangedSetting { key, .. } in &preview.changed {
-        if DELETING_KEYS.iter().any(|part| key.contains(part)) {
-            warnings.push(format!(
-                "a change of {key} can delete existing records at once"
-            ));
-        }
     }
     if request.add_partitions {
         for queue in list_queues(calls).await {

@@ -84,6 +84,7 @@ pub async fn create_queue(
         .start
         .and_then(|start| start.to)
         .unwrap_or(To::Earliest(true));
+    retrying(|| calls.mark_native(queue)).await?;
     retrying(|| start(calls, queue, (&topics, &read), from)).await?;
 
     let settings = queue_settings(calls, queue).await?;
@@ -279,8 +280,15 @@ async fn ensure_topic(calls: &dyn Calls, topic: &str) -> Result<Option<String>, 
     // The delayed records of a deleted topic wait for the same partitions.
     let missing = describe_delays(calls, topic).await.err();
     let partitions = missing.and_then(|error| error.metadata.get("delay_partitions")?.parse().ok());
+    // Compaction would delete jobs and dead letters.
+    let policy = ("cleanup.policy".to_owned(), "delete".to_owned());
     let request = v1::CreateTopicRequest {
         name: topic.to_owned(),
+        config: calls
+            .has_default_policy()
+            .then_some(policy)
+            .into_iter()
+            .collect(),
         partitions: partitions.unwrap_or(1),
         ..Default::default()
     };
@@ -352,26 +360,19 @@ async fn start(
     error.map_or(Ok(()), |error| Err(ApiError::from_item(&error)))
 }
 
-/// Warns if failed records are dropped, circulate forever, or are left in a former dead-letter topic.
+/// Warns if failed records circulate forever, or are left in a former dead-letter topic.
 async fn warnings(
     calls: &dyn Calls,
     queue: &str,
     known: Option<&v1::DescribeQueueResponse>,
     (before, after): (&[v1::ConfigEntry], &[v1::ConfigEntry]),
 ) -> Vec<v1::Warning> {
-    let mut warnings = Vec::new();
-    if dead_letter_topic(after).is_some() {
-        let summary = list_queues(calls)
-            .await
-            .into_iter()
-            .find(|summary| summary.group_id == queue);
-        let message = loop_warning(&summary.unwrap_or_default().dead_letter_loop);
-        warnings.extend(message.map(|message| warning(message, "")));
-    } else if !after.is_empty() {
-        let message =
-            format!("queue {queue} drops records that are rejected or run out of attempts");
-        warnings.push(warning(message, "keep them with --dead-letters TOPIC"));
-    }
+    let summary = list_queues(calls)
+        .await
+        .into_iter()
+        .find(|summary| summary.group_id == queue);
+    let message = loop_warning(&summary.unwrap_or_default().dead_letter_loop);
+    let mut warnings = Vec::from_iter(message.map(|message| warning(message, "")));
     if let Some(former) = dead_letter_topic(before)
         && known.is_some_and(|queue| queue.awaiting_redrive > Some(0))
         && dead_letter_topic(after) != Some(former)

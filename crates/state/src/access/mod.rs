@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 pub use acl::{Acl, AclOperation, AclPattern, AclResource, CLUSTER};
-pub use permissions::{AccessRequest, AclIndex, Decision};
+pub use permissions::{AccessRequest, AclIndex, Decision, InheritedAcls};
 pub use quota::{Entity, Flow, Limits, limit, quota_to_proto, read_quota};
 pub use user::{Creation, User, check_credential, check_name};
 

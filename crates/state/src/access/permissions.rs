@@ -1,6 +1,6 @@
 //! ACLs indexed so that an authorization check examines only a few.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use super::acl::word;
@@ -43,6 +43,9 @@ impl Decision<'_> {
     }
 }
 
+/// Topics that hold copies of other topics' records, by name, with the names of those others.
+pub type InheritedAcls = BTreeMap<String, Vec<String>>;
+
 type ByUser = HashMap<String, Vec<Acl>>;
 
 /// ACLs for one resource type.
@@ -58,6 +61,7 @@ struct ResourceAcls {
 #[derive(Debug, Default)]
 pub struct AclIndex {
     access: Arc<Access>,
+    inherited: Arc<InheritedAcls>,
     named: HashMap<AclResource, ResourceAcls>,
 }
 
@@ -81,8 +85,19 @@ impl AclIndex {
         }
         AclIndex {
             access: Arc::clone(access),
+            inherited: Arc::default(),
             named,
         }
+    }
+
+    #[must_use]
+    pub fn inheriting(self, inherited: &Arc<InheritedAcls>) -> AclIndex {
+        let inherited = Arc::clone(inherited);
+        AclIndex { inherited, ..self }
+    }
+
+    pub fn inherited(&self) -> &Arc<InheritedAcls> {
+        &self.inherited
     }
 
     /// The state the index was built from.
@@ -91,9 +106,22 @@ impl AclIndex {
     }
 
     /// Authorizes a request. Create permission on the cluster covers every topic. The subjects
-    /// `T-key` and `T-value` also have the ACLs of topic `T`.
+    /// `T-key` and `T-value` also have the ACLs of topic `T`. A topic with copies needs the permission
+    /// on all their sources, unless an ACL has its exact name.
     pub fn decide(&self, request: &AccessRequest<'_>) -> Decision<'_> {
         let decision = self.decide_for_resource(request);
+        if request.resource == AclResource::Topic
+            && let Some(sources) = self.inherited.get(request.name)
+        {
+            return match decision {
+                Decision::Denied(Some(_)) => decision,
+                Decision::Allowed(acl) if acl.name == request.name => decision,
+                _ => (sources.iter())
+                    .map(|name| self.decide_for_resource(&AccessRequest { name, ..*request }))
+                    .min_by_key(Decision::is_allowed)
+                    .unwrap_or(Decision::Denied(None)),
+            };
+        }
         if request.resource == AclResource::Subject
             && let Some((name, "key" | "value")) = request.name.rsplit_once('-')
         {

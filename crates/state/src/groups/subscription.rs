@@ -191,7 +191,7 @@ fn matching(pattern: &str, topics: &Topics) -> Arc<[TopicId]> {
     };
     let matched = topics
         .all()
-        .filter(|topic| !topic.internal && !topic.is_delay_topic && regex.is_match(&topic.name))
+        .filter(|topic| !topic.internal && !topic.is_hidden && regex.is_match(&topic.name))
         .map(|topic| topic.id);
     matched.collect()
 }
@@ -226,7 +226,7 @@ mod tests {
                 id: TopicId(at as u128),
                 name: Arc::from(*name),
                 internal: name.starts_with("__"),
-                is_delay_topic: false,
+                is_hidden: false,
                 racks: vec![Box::default()],
             });
         }

@@ -15,8 +15,8 @@ pub struct TopicView {
     pub name: Arc<str>,
     /// Internal topics cannot be subscribed to.
     pub internal: bool,
-    /// A delay topic can be subscribed to only by its name.
-    pub is_delay_topic: bool,
+    /// A delay topic or a default dead-letter topic can be subscribed to only by its name.
+    pub is_hidden: bool,
     /// The racks of each partition's replicas, starting with the preferred leader's rack. Brokers
     /// without a rack are omitted.
     pub racks: Vec<Box<[Rack]>>,
@@ -73,7 +73,7 @@ impl Topics {
             && self.by_id.iter().all(|(id, topic)| {
                 let other = other.by_id.get(id);
                 other.is_some_and(|other| {
-                    topic.racks == other.racks && topic.is_delay_topic == other.is_delay_topic
+                    topic.racks == other.racks && topic.is_hidden == other.is_hidden
                 })
             })
     }

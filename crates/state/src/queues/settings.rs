@@ -11,6 +11,12 @@ use crate::nearest;
 use crate::topic::name;
 
 pub const DEAD_LETTER_TOPIC: &str = timberline_proto::procedures::DEAD_LETTER_TOPIC;
+pub const BACKOFF: &str = timberline_proto::procedures::BACKOFF;
+/// Marks a queue that anything but Kafka's clients has created or worked on. Clients can neither see nor
+/// set this key.
+pub const NATIVE: &str = "timberline.native";
+/// The default back-off of a [`NATIVE`] queue. With five attempts, it outlasts an outage of six minutes.
+pub const NATIVE_BACKOFF_MS: &str = "1000,10000,60000,300000";
 /// The longest retry delay: seven days.
 pub const DELAY_MS_MAX: u32 = 604_800_000;
 /// Maximum number of back-off steps.
@@ -42,6 +48,7 @@ pub struct Values {
     pub unfinished_max: i64,
     pub backoff_ms: Vec<u32>,
     pub is_ordered: bool,
+    /// `None` selects the [default](crate::topic::dead_letters).
     pub dead_letter_topic: Option<String>,
     pub copies_record: bool,
     /// These two apply to a consumer group with this ID. `None` selects the broker's default.
@@ -103,10 +110,10 @@ pub const CONSUMER_KEYS: &[Key] = keys! {
 pub const KEYS: &[Key] = keys! {
     "share.delivery.count.limit", "5", delivery_limit = |text| number(text, 1..=1_000),
         "The number of attempts after which a record becomes a dead letter.";
-    "share.retry.backoff.ms", "", backoff_ms = backoff,
-        "The delays before the second, third and later attempts, separated by commas. The last one repeats.";
+    BACKOFF, "", backoff_ms = backoff,
+        "The delays before the second, third and later attempts, separated by commas. The last one repeats. A queue that only Kafka's clients have used has none by default.";
     DEAD_LETTER_TOPIC, "", dead_letter_topic = topic,
-        "The topic that receives rejected records and those out of attempts. Without one, they are counted and dropped.";
+        "The topic that receives rejected records and those out of attempts. The broker creates the default one when it is needed.";
     "errors.deadletterqueue.copy.record.enable", "true", copies_record = boolean,
         "Whether a dead letter has the record's key, value and headers.";
     "share.ordering", "none", is_ordered = |text| either(text, "key", "none"),
@@ -117,7 +124,7 @@ pub const KEYS: &[Key] = keys! {
         "Whether workers may renew locks.";
     "share.auto.offset.reset", "latest", start = start,
         "Where a new queue starts: `earliest`, `latest` or `by_duration:PT1H`. If unset, a gRPC worker starts it at `earliest`.";
-    "share.isolation.level", "read_uncommitted",
+    "share.isolation.level", "read_committed",
         read_committed = |text| either(text, "read_committed", "read_uncommitted"),
         "With `read_committed`, the queue waits for open transactions and skips aborted records.";
     "share.partition.max.record.locks", "2000", locks_max = |text| number(text, 1..=100_000),
@@ -217,6 +224,9 @@ impl QueueSettings {
             let _ = (key.set)(&mut values, key.default);
         }
         values.start = None;
+        if explicit.contains_key(NATIVE) {
+            values.backoff_ms = backoff(NATIVE_BACKOFF_MS).unwrap_or_default();
+        }
         for key in KEYS.iter().chain(CONSUMER_KEYS) {
             if let Some(text) = explicit.get(key.name) {
                 let _ = (key.set)(&mut values, text);
@@ -250,7 +260,7 @@ pub fn change(
     let mut after = before.clone();
     for change in changes {
         let Some(text) = change.value.as_deref().map(str::trim) else {
-            after.remove(&change.key);
+            after.retain(|key, _| key == NATIVE || *key != change.key);
             continue;
         };
         let Some(key) = KEYS
@@ -322,6 +332,16 @@ mod tests {
         let delays = [1, 2, 3].map(|failures| settings.backoff_after(failures));
         assert_eq!(delays, [1_000, 60_000, 60_000]);
         assert_eq!(QueueSettings::default().backoff_after(1), 0);
+    }
+
+    #[test]
+    fn a_native_queue_outlasts_an_outage_of_minutes_unless_it_has_its_own_backoff() {
+        let mut values = BTreeMap::from([(NATIVE.to_owned(), String::new())]);
+        let settings = QueueSettings::resolve(&values);
+        let delays = (1..settings.delivery_limit).map(|failures| settings.backoff_after(failures));
+        assert_eq!(delays.sum::<u32>(), 371_000);
+        values.insert(BACKOFF.to_owned(), "0".to_owned());
+        assert_eq!(QueueSettings::resolve(&values).backoff_after(1), 0);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Topic configuration: validated Kafka keys that override the broker's defaults.
+//! Topic configuration: validated Kafka keys that override the cluster's defaults.
 
 use std::collections::BTreeMap;
 
@@ -13,20 +13,27 @@ const VALUE_LEN_MAX: usize = 256;
 /// Maximum length in bytes of the replica lists that Kafka's reassignment tool sets.
 const REPLICA_LIST_LEN_MAX: usize = 32_767;
 
+pub const CLEANUP_POLICY: &str = "cleanup.policy";
 /// The policy under which only a newer record of the same key replaces a record.
 const COMPACT: &str = "compact";
 /// The setting under which batches are acknowledged before they are synced.
 pub const WRITE_CACHING: &str = "write.caching";
 /// The setting that lists the racks that should lead.
 pub const LEADER_RACKS: &str = "leader.racks";
+/// The time before which appended records age from their timestamps. The mirror sets it.
+pub const TIMESTAMPS_UNTIL: &str = "retention.timestamps.until.ms";
 /// Kafka's defaults of `min.cleanable.dirty.ratio` and `delete.retention.ms`.
 const DIRTY_RATIO: f64 = 0.5;
 const TOMBSTONE_MS: u64 = 86_400_000;
+/// The built-in defaults of `retention.ms` and `segment.ms`, of `segment.bytes` and of `max.message.bytes`.
+const WEEK_MS: u64 = 7 * 86_400_000;
+const SEGMENT_BYTES: u64 = 256 << 20;
+const MESSAGE_BYTES: u64 = 1_048_588;
 
 /// Whether the setting is `cleanup.policy=compact`. Older brokers would ignore that setting and
 /// delete old records.
 pub fn is_compact_policy(name: &str, value: &str) -> bool {
-    name == "cleanup.policy" && value == COMPACT
+    name == CLEANUP_POLICY && value == COMPACT
 }
 
 /// Values set explicitly on a topic.
@@ -42,6 +49,8 @@ pub struct TopicConfig {
     /// The retention limit in bytes. `None` means unlimited, as for `retention_ms`.
     pub retention_bytes: Option<u64>,
     pub retention_ms: Option<u64>,
+    /// See [`TIMESTAMPS_UNTIL`].
+    pub timestamps_until_ms: i64,
     /// Largest batch in bytes, as sent.
     pub max_message_bytes: usize,
     /// `message.timestamp.type=LogAppendTime`: the broker's clock replaces the producer's.
@@ -93,42 +102,19 @@ pub struct CompactionSettings {
     pub tombstone_ms: u64,
 }
 
-/// The broker's default values and limits for topic configuration keys.
+/// The values that replace the built-in defaults, and this broker's limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Defaults {
-    pub retention_ms: Option<u64>,
-    pub retention_bytes: Option<u64>,
-    pub segment_bytes: u64,
-    pub segment_ms: u64,
-    pub max_message_bytes: u64,
+    /// That of [`CLEANUP_POLICY`] is only given to new topics.
+    pub values: Explicit,
     /// The highest allowed value of `max.message.bytes`.
     pub message_bytes_max: u64,
 }
 
-impl Defaults {
-    /// The values that a topic inherits from the brokers' configuration.
-    pub fn values(&self) -> Explicit {
-        const INHERITED: [&str; 5] = [
-            "max.message.bytes",
-            "retention.bytes",
-            "retention.ms",
-            "segment.bytes",
-            "segment.ms",
-        ];
-        let keys = KEYS.iter().filter(|key| INHERITED.contains(&key.name));
-        (keys.map(|key| (key.name.to_owned(), key.default_value(self)))).collect()
-    }
-}
-
 impl Default for Defaults {
-    /// The broker's defaults.
     fn default() -> Defaults {
         Defaults {
-            retention_ms: Some(7 * 86_400_000),
-            retention_bytes: None,
-            segment_bytes: 256 << 20,
-            segment_ms: 7 * 86_400_000,
-            max_message_bytes: 1_048_588,
+            values: Explicit::new(),
             message_bytes_max: 16 << 20,
         }
     }
@@ -138,14 +124,15 @@ impl Default for Defaults {
 pub struct Key {
     pub name: &'static str,
     pub documentation: &'static str,
-    default: fn(&Defaults) -> String,
+    default: fn() -> String,
     check: fn(&str, &Defaults) -> Result<(), String>,
 }
 
 impl Key {
-    /// The value used when the topic does not set the key.
+    /// The value used when a new topic does not set the key.
     pub fn default_value(&self, defaults: &Defaults) -> String {
-        (self.default)(defaults)
+        let replaced = defaults.values.get(self.name).cloned();
+        replaced.unwrap_or_else(self.default)
     }
 
     /// The value to report for a topic with this many replicas. Restart scripts compare
@@ -163,7 +150,7 @@ impl Key {
     pub fn shows_default(&self) -> bool {
         !WITHOUT_EFFECT.contains(&self.name)
             && !TIMESTAMP_LIMITS.contains(&self.name)
-            && self.name != LEADER_RACKS
+            && ![LEADER_RACKS, TIMESTAMPS_UNTIL].contains(&self.name)
             && !schemas::KEYS.contains(&self.name)
             && !delivery::KEYS.contains(&self.name)
     }
@@ -203,10 +190,6 @@ const WITHOUT_EFFECT: &[&str] = &[
 /// Longer durations mean unlimited, since clients pass their largest integer for that.
 const MS_MAX: i64 = 36_500 * 86_400_000;
 
-fn unlimited(value: Option<u64>) -> String {
-    value.map_or_else(|| "-1".to_owned(), |value| value.to_string())
-}
-
 fn integer(text: &str, low: i64, high: i64) -> Result<i64, String> {
     let value: i64 = text
         .parse()
@@ -242,9 +225,9 @@ fn only_false(text: &str) -> Result<(), String> {
 /// All supported keys, in display order.
 pub const KEYS: &[Key] = &[
     Key {
-        name: "cleanup.policy",
+        name: CLEANUP_POLICY,
         documentation: "delete: retention removes old segments. compact: the newest record of each key is kept (below feature level 5, all records). The two can be combined.",
-        default: |_| "delete".to_owned(),
+        default: || "delete".to_owned(),
         check: |text, _| {
             let served = ["delete", COMPACT, "compact,delete", "delete,compact"];
             one_of(&text.replace(", ", ","), &served, &[])
@@ -253,19 +236,19 @@ pub const KEYS: &[Key] = &[
     Key {
         name: "compression.gzip.level",
         documentation: "Accepted for compatibility; has no effect because batches are stored as sent.",
-        default: |_| (-1).to_string(),
+        default: || (-1).to_string(),
         check: |text, _| integer(text, -1, 9).map(drop),
     },
     Key {
         name: "compression.lz4.level",
         documentation: "Accepted for compatibility; has no effect because batches are stored as sent.",
-        default: |_| 9.to_string(),
+        default: || 9.to_string(),
         check: |text, _| integer(text, 1, 17).map(drop),
     },
     Key {
         name: "compression.type",
         documentation: "Accepted for compatibility; has no effect because batches are stored as sent.",
-        default: |_| "producer".to_owned(),
+        default: || "producer".to_owned(),
         check: |text, _| {
             let known = ["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"];
             one_of(text, &known, &[])
@@ -274,31 +257,31 @@ pub const KEYS: &[Key] = &[
     Key {
         name: "compression.zstd.level",
         documentation: "Accepted for compatibility; has no effect because batches are stored as sent.",
-        default: |_| 3.to_string(),
+        default: || 3.to_string(),
         check: |text, _| integer(text, -131_072, 22).map(drop),
     },
     Key {
         name: "delete.retention.ms",
         documentation: "How long tombstones and transaction markers are kept after all replicas have compacted up to them, in ms.",
-        default: |_| TOMBSTONE_MS.to_string(),
+        default: || TOMBSTONE_MS.to_string(),
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
         name: delivery::DELAY,
         documentation: "How long after its append a record becomes readable, in ms. Retention counts from then.",
-        default: |_| 0.to_string(),
+        default: || 0.to_string(),
         check: |text, _| integer(text, 0, delivery::DELAY_MS_MAX).map(drop),
     },
     Key {
         name: delivery::PAUSED,
         documentation: "Stops the deliveries to delivery.target. The records are kept.",
-        default: |_| false.to_string(),
+        default: || false.to_string(),
         check: |text, _| boolean(text),
     },
     Key {
         name: delivery::TARGET,
         documentation: "The topic to which each record moves at the time in its timberline-deliver-at header. retention.ms is then the longest delay.",
-        default: |_| String::new(),
+        default: || String::new(),
         check: |text, _| match text {
             "" => Ok(()),
             name => super::name::check(name).map_err(|error| error.message),
@@ -307,67 +290,67 @@ pub const KEYS: &[Key] = &[
     Key {
         name: "file.delete.delay.ms",
         documentation: "Accepted for compatibility; has no effect.",
-        default: |_| 60_000.to_string(),
+        default: || 60_000.to_string(),
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
         name: "flush.messages",
         documentation: "Accepted for compatibility; has no effect because every record is synced before it is acknowledged.",
-        default: |_| i64::MAX.to_string(),
+        default: || i64::MAX.to_string(),
         check: |text, _| integer(text, 1, i64::MAX).map(drop),
     },
     Key {
         name: "flush.ms",
         documentation: "Accepted for compatibility; has no effect because every record is synced before it is acknowledged.",
-        default: |_| i64::MAX.to_string(),
+        default: || i64::MAX.to_string(),
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
         name: "follower.replication.throttled.replicas",
         documentation: "Accepted for compatibility; has no effect. Use cluster.transfer_rate to throttle new replicas.",
-        default: |_| String::new(),
+        default: || String::new(),
         check: |_, _| Ok(()),
     },
     Key {
         name: "index.interval.bytes",
         documentation: "Accepted for compatibility; has no effect.",
-        default: |_| 4096.to_string(),
+        default: || 4096.to_string(),
         check: |text, _| integer(text, 0, i64::from(i32::MAX)).map(drop),
     },
     Key {
         name: LEADER_RACKS,
         documentation: "The racks that should lead, in order of preference and separated by commas. Empty means the cluster's list, and * any rack.",
-        default: |_| String::new(),
+        default: || String::new(),
         check: |_, _| Ok(()),
     },
     Key {
         name: "leader.replication.throttled.replicas",
         documentation: "Accepted for compatibility; has no effect. Use cluster.transfer_rate to throttle new replicas.",
-        default: |_| String::new(),
+        default: || String::new(),
         check: |_, _| Ok(()),
     },
     Key {
         name: "local.retention.bytes",
         documentation: "Bytes that each replica of a tiered partition keeps on its disk. -2 means retention.bytes, and -1 unlimited.",
-        default: |_| (-2).to_string(),
+        default: || (-2).to_string(),
         check: |text, _| integer(text, -2, i64::MAX).map(drop),
     },
     Key {
         name: "local.retention.ms",
         documentation: "How long the replicas of a tiered partition keep records on their disks, in ms. -2 means retention.ms, and -1 unlimited.",
-        default: |_| (-2).to_string(),
+        default: || (-2).to_string(),
         check: |text, _| integer(text, -2, i64::MAX).map(drop),
     },
     Key {
         name: "max.compaction.lag.ms",
         documentation: "Age in ms at which a record is compacted regardless of the dirty ratio. Its segment is closed if necessary.",
-        default: |_| i64::MAX.to_string(),
+        default: || i64::MAX.to_string(),
         check: |text, _| integer(text, 1, i64::MAX).map(drop),
     },
     Key {
         name: "max.message.bytes",
         documentation: "Largest record batch, in bytes as sent.",
-        default: |defaults| defaults.max_message_bytes.to_string(),
+        default: || MESSAGE_BYTES.to_string(),
         check: |text, defaults| {
             let checked = integer(text, 64, defaults.message_bytes_max as i64).map(drop);
             checked.map_err(|reason| format!("{reason} (the brokers' limits.message_bytes_max)"))
@@ -376,43 +359,43 @@ pub const KEYS: &[Key] = &[
     Key {
         name: "message.downconversion.enable",
         documentation: "Accepted for compatibility; has no effect because old message formats are not served.",
-        default: |_| true.to_string(),
+        default: || true.to_string(),
         check: |text, _| boolean(text),
     },
     Key {
         name: "message.format.version",
         documentation: "Accepted for compatibility; has no effect because batches always have format 2.",
-        default: |_| "3.0-IV1".to_owned(),
+        default: || "3.0-IV1".to_owned(),
         check: |_, _| Ok(()),
     },
     Key {
         name: TIMESTAMP_AFTER,
         documentation: "How far a producer's timestamp may be ahead of the broker's clock, in ms.",
-        default: |_| i64::MAX.to_string(),
+        default: || i64::MAX.to_string(),
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
         name: TIMESTAMP_BEFORE,
         documentation: "How far a producer's timestamp may be behind the broker's clock, in ms.",
-        default: |_| i64::MAX.to_string(),
+        default: || i64::MAX.to_string(),
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
         name: TIMESTAMP_DIFFERENCE,
         documentation: "The value of message.timestamp.before.max.ms and message.timestamp.after.max.ms, unless they are set.",
-        default: |_| i64::MAX.to_string(),
+        default: || i64::MAX.to_string(),
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
         name: "message.timestamp.type",
         documentation: "Source of record timestamps: CreateTime (the producer's clock) or LogAppendTime (the broker's clock).",
-        default: |_| "CreateTime".to_owned(),
+        default: || "CreateTime".to_owned(),
         check: |text, _| one_of(text, &["CreateTime", "LogAppendTime"], &[]),
     },
     Key {
         name: "min.cleanable.dirty.ratio",
         documentation: "A partition is compacted when more than this share of its closed segments is not compacted yet.",
-        default: |_| DIRTY_RATIO.to_string(),
+        default: || DIRTY_RATIO.to_string(),
         check: |text, _| match text.parse::<f64>() {
             Ok(ratio) if (0.0..=1.0).contains(&ratio) => Ok(()),
             _ => Err(format!("`{text}` is not a number from 0 to 1")),
@@ -421,109 +404,115 @@ pub const KEYS: &[Key] = &[
     Key {
         name: "min.compaction.lag.ms",
         documentation: "Minimum time between appending a record and compacting it, in ms.",
-        default: |_| 0.to_string(),
+        default: || 0.to_string(),
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
         name: IN_SYNC,
         documentation: "A record is acknowledged once a majority of the replicas has synced it, so a lower value is reported as that majority.",
-        default: |_| "1".to_owned(),
+        default: || "1".to_owned(),
         check: |text, _| integer(text, 1, i64::from(i8::MAX)).map(drop),
     },
     Key {
         name: "preallocate",
         documentation: "Accepted for compatibility; has no effect.",
-        default: |_| false.to_string(),
+        default: || false.to_string(),
         check: |text, _| boolean(text),
     },
     Key {
         name: "remote.log.copy.disable",
         documentation: "Stops the uploads of a tiered topic. Uploaded records stay readable until they expire.",
-        default: |_| false.to_string(),
+        default: || false.to_string(),
         check: |text, _| boolean(text),
     },
     Key {
         name: "remote.log.delete.on.disable",
         documentation: "Allows remote.storage.enable to be turned off, which deletes the records that are no longer local.",
-        default: |_| false.to_string(),
+        default: || false.to_string(),
         check: |text, _| boolean(text),
     },
     Key {
         name: "remote.storage.enable",
         documentation: "Whether closed segments are uploaded to tiered storage. Requires tier.url on the brokers.",
-        default: |_| false.to_string(),
+        default: || false.to_string(),
         check: |text, _| boolean(text),
     },
     Key {
         name: "retention.bytes",
         documentation: "Bytes retained per partition, enforced by deleting whole segments. -1 means unlimited.",
-        default: |defaults| unlimited(defaults.retention_bytes),
+        default: || (-1).to_string(),
         check: |text, _| integer(text, -1, i64::MAX).map(drop),
     },
     Key {
         name: "retention.ms",
-        documentation: "How long records are kept, in ms. A segment is deleted when its newest record is older than this. -1 or more than 100 years means unlimited.",
-        default: |defaults| unlimited(defaults.retention_ms),
+        documentation: "How long records are kept after their append, in ms. A segment is deleted when its last record has reached this age. -1 or more than 100 years means unlimited.",
+        default: || WEEK_MS.to_string(),
         check: |text, _| integer(text, -1, i64::MAX).map(drop),
+    },
+    Key {
+        name: TIMESTAMPS_UNTIL,
+        documentation: "A time in ms since the Unix epoch. Records that were appended earlier age from their timestamps, as in Kafka. The mirror sets this for its copies.",
+        default: || 0.to_string(),
+        check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
         name: schemas::STRATEGY,
         documentation: "The subject under which a validated record's schema must be registered. topic: TOPIC-key or TOPIC-value. record: the full name of the record type. topic-record: TOPIC-NAME.",
-        default: |_| "topic".to_owned(),
+        default: || "topic".to_owned(),
         check: |text, _| one_of(text, &["topic", "record", "topic-record"], &[]),
     },
     Key {
         name: schemas::VALIDATE_KEY,
         documentation: "As schema.validation.value, for keys.",
-        default: |_| "none".to_owned(),
+        default: || "none".to_owned(),
         check: |text, _| one_of(text, &["none", "id", "content"], &[]),
     },
     Key {
         name: schemas::VALIDATE_VALUE,
         documentation: "none: values are not checked. id: a value must name a schema of its subject in the schema registry. content: it must also match that schema.",
-        default: |_| "none".to_owned(),
+        default: || "none".to_owned(),
         check: |text, _| one_of(text, &["none", "id", "content"], &[]),
     },
     Key {
         name: "segment.bytes",
         documentation: "Maximum segment size in bytes.",
-        default: |defaults| defaults.segment_bytes.to_string(),
+        default: || SEGMENT_BYTES.to_string(),
         check: |text, _| integer(text, 1 << 20, (1 << 31) - 1).map(drop),
     },
     Key {
         name: "segment.index.bytes",
         documentation: "Accepted for compatibility; has no effect because the storage format differs from Kafka's.",
-        default: |_| 10_485_760.to_string(),
+        default: || 10_485_760.to_string(),
         check: |text, _| integer(text, 4, i64::from(i32::MAX)).map(drop),
     },
     Key {
         name: "segment.jitter.ms",
         documentation: "Accepted for compatibility; has no effect.",
-        default: |_| 0.to_string(),
+        default: || 0.to_string(),
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
         name: "segment.ms",
         documentation: "Age in ms at which a segment is closed even if it is not full. A lower retention.ms takes precedence.",
-        default: |defaults| defaults.segment_ms.to_string(),
+        default: || WEEK_MS.to_string(),
         check: |text, _| integer(text, 1, i64::MAX).map(drop),
     },
     Key {
         name: "segment.reuse",
         documentation: "Whether files of deleted segments are reused for new ones, which is faster. Deleted records then remain on disk, unreadable, until they are overwritten or the new segment is closed.",
-        default: |_| true.to_string(),
+        default: || true.to_string(),
         check: |text, _| one_of(text, &["true", "false"], &[]),
     },
     Key {
         name: "unclean.leader.election.enable",
         documentation: "Only false is supported: a replica that lacks acknowledged records is never elected.",
-        default: |_| false.to_string(),
+        default: || false.to_string(),
         check: |text, _| only_false(text),
     },
     Key {
         name: WRITE_CACHING,
         documentation: "Whether a batch is acknowledged once a majority has written it, and synced afterwards. A power loss of a majority can then lose the last records. Consumers see only synced records, and transactions are always synced.",
-        default: |_| false.to_string(),
+        default: || false.to_string(),
         check: |text, _| boolean(text),
     },
 ];
@@ -600,20 +589,21 @@ impl TopicConfig {
     /// Applies explicit values over the defaults. A value that is no longer valid (written under a
     /// higher limit) is treated as unset.
     pub fn resolve(explicit: &Explicit, defaults: &Defaults) -> TopicConfig {
-        let text = |name: &str| {
+        let own = |name: &str| {
             explicit
                 .get(name)
                 .filter(|value| check(name, value, defaults).is_ok())
         };
+        let text = |name: &str| own(name).or(defaults.values.get(name));
         let number = |name: &str| text(name).and_then(|value| value.parse::<i64>().ok());
         // As in Kafka, -1 explicitly sets the limit to unlimited.
         let bound = |name: &str, default: Option<u64>| match number(name) {
             Some(value) => u64::try_from(value).ok(),
             None => default,
         };
-        let keeps_all = text("cleanup.policy").is_some_and(|policy| policy == COMPACT);
+        let keeps_all = own(CLEANUP_POLICY).is_some_and(|policy| policy == COMPACT);
         let size = |name: &str, default: u64| bound(name, Some(default)).unwrap_or(default);
-        let compacts = text("cleanup.policy").is_some_and(|policy| policy.contains(COMPACT));
+        let compacts = own(CLEANUP_POLICY).is_some_and(|policy| policy.contains(COMPACT));
         let compaction = compacts.then(|| CompactionSettings {
             dirty_ratio_min: text("min.cleanable.dirty.ratio")
                 .and_then(|ratio| ratio.parse().ok())
@@ -622,10 +612,9 @@ impl TopicConfig {
             lag_ms_max: bound("max.compaction.lag.ms", None).filter(|ms| *ms <= MS_MAX as u64),
             tombstone_ms: size("delete.retention.ms", TOMBSTONE_MS),
         });
-        let retention_bytes =
-            bound("retention.bytes", defaults.retention_bytes).filter(|_| !keeps_all);
-        let retention_ms = bound("retention.ms", defaults.retention_ms)
-            .filter(|ms| !keeps_all && *ms <= MS_MAX as u64);
+        let retention_bytes = bound("retention.bytes", None).filter(|_| !keeps_all);
+        let retention_ms =
+            bound("retention.ms", Some(WEEK_MS)).filter(|ms| !keeps_all && *ms <= MS_MAX as u64);
         let is_true =
             |name: &str| text(name).is_some_and(|value| value.eq_ignore_ascii_case("true"));
         let local = |name: &str, total: Option<u64>| match number(name) {
@@ -634,7 +623,8 @@ impl TopicConfig {
         };
         // Releases that did not enforce the limits accepted such large values as "unlimited".
         let timestamp_limit = |name: &str| {
-            bound(name, bound(TIMESTAMP_DIFFERENCE, None)).filter(|ms| *ms < MS_MAX as u64)
+            let limit = own(name).or(own(TIMESTAMP_DIFFERENCE)).or(text(name))?;
+            limit.parse().ok().filter(|ms| *ms < MS_MAX as u64)
         };
         TopicConfig {
             compaction,
@@ -652,11 +642,13 @@ impl TopicConfig {
             },
             reuses_segments: text("segment.reuse").is_none_or(|reuses| reuses == "true"),
             caches_writes: is_true(WRITE_CACHING),
-            segment_bytes: size("segment.bytes", defaults.segment_bytes),
-            segment_ms: size("segment.ms", defaults.segment_ms).min(MS_MAX as u64),
+            segment_bytes: size("segment.bytes", SEGMENT_BYTES),
+            segment_ms: size("segment.ms", WEEK_MS).min(MS_MAX as u64),
             retention_bytes,
             retention_ms,
-            max_message_bytes: size("max.message.bytes", defaults.max_message_bytes) as usize,
+            timestamps_until_ms: number(TIMESTAMPS_UNTIL).unwrap_or(0),
+            max_message_bytes: size("max.message.bytes", MESSAGE_BYTES)
+                .min(defaults.message_bytes_max) as usize,
             log_append_time: text("message.timestamp.type").is_some_and(|v| v == "LogAppendTime"),
         }
         .keeping_delayed_records()
@@ -669,7 +661,7 @@ impl TopicConfig {
             return self;
         }
         let delay_ms = self.delivery.delay_ms.unsigned_abs();
-        self.retention_bytes = None;
+        (self.retention_bytes, self.timestamps_until_ms) = (None, 0);
         self.retention_ms = self.retention_ms.map(|ms| ms + delay_ms);
         if let Some(compaction) = &mut self.compaction {
             compaction.lag_ms_min = compaction.lag_ms_min.saturating_add(delay_ms);
@@ -696,11 +688,6 @@ impl TopicConfig {
             .min()
             .unwrap_or(0);
         GRACE_MS_MAX.min(kept_ms.saturating_sub(self.delivery.delay_ms.unsigned_abs()) / 2)
-    }
-
-    /// How long a delayed record is kept after its append, however old its timestamp is.
-    pub fn retention_min_ms(&self) -> Option<u64> {
-        self.retention_ms.filter(|_| self.delivery.delay_ms > 0)
     }
 }
 

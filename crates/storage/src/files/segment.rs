@@ -349,6 +349,30 @@ impl Segment {
             .before_reads(self.verified.track_reads(file, self.end(), frame_before))
     }
 
+    /// Loads the times that determine a sealed segment's age. Returns false if it has no valid footer.
+    pub(crate) fn load_times(&self, file: &dyn DiskFile) -> Result<bool> {
+        let footer = self.read_footer(file)?;
+        let Some(footer) = footer.filter(|footer| footer.first == self.first) else {
+            return Ok(false);
+        };
+        self.age.set_max_timestamp(footer.index.max_timestamp);
+        let (end, mut scan) = (footer.last.next_offset, self.scan(file, self.end(), false));
+        let mut next = footer.index.by_offset(end - 1).map(|entry| entry.pos);
+        while let Some(pos) = next.take()
+            && let Ok(header) = scan.header(pos)?
+        {
+            match header.next_offset() {
+                // The filler at the end of a compacted segment has no time.
+                offset if offset >= end && header.append_time_ms <= 0 => {}
+                offset if offset >= end => self.age.track_batch(end, header.append_time_ms),
+                _ => {
+                    next = Some(pos + crate::format::frame::frame_len(header.payload_len as usize))
+                }
+            }
+        }
+        Ok(true)
+    }
+
     /// Reads the footer, which shares a page with the last frames.
     pub(crate) fn read_footer(&self, file: &dyn DiskFile) -> Result<Option<Footer>> {
         (self.verified).track_page(file, self.end(), |pos| self.frame_before(pos));

@@ -83,8 +83,7 @@ impl RaftLog {
         let config = self.config();
         let (log_start, local_start) = (self.segments.log_start(), self.segments.local_start());
         // Evicted records may have later timestamps, but they were not appended later.
-        let by_append_time = config.retention_ms.filter(|_| local_start > log_start);
-        let append_age_min = by_append_time.max(config.retention_min_ms);
+        let append_age_min = config.retention_ms.filter(|_| local_start > log_start);
         let limits = (config.retention_bytes, config.retention_ms);
         let counted_from = match config.superseded_below {
             0 => 0,
@@ -125,12 +124,8 @@ impl RaftLog {
             .map(|next| &next.first)
             .chain([&state.tail]);
         let expiring = files.iter().zip(ends).take_while(|(segment, last)| {
-            let appended_ms = last.time_ms.min(ages.now_ms);
-            config.retention_ms.is_some_and(|max| {
-                crate::is_expired(&later, max, segment.age.timestamp_bound(), appended_ms)
-            }) && config
-                .retention_min_ms
-                .is_none_or(|min| later.is_over(appended_ms, min))
+            let times = (segment.age).times(last.next_offset, last.time_ms.min(ages.now_ms));
+            (config.retention_ms).is_some_and(|max| config.inherited.is_expired(&later, max, times))
         });
         expiring
             .last()
@@ -146,6 +141,7 @@ impl RaftLog {
         counted_from: i64,
         append_age_min: Option<u64>,
     ) -> Option<i64> {
+        let config = self.config();
         let state = self.state.lock();
         let files = self.segments.read();
         // Segments without records do not count, because the entries of backup alone create some.
@@ -177,12 +173,14 @@ impl RaftLog {
             let too_large = next.is_some()
                 && retention_bytes.is_some_and(|max| size > max && size - bytes >= max);
             let too_old = retention_ms.is_some_and(|max| {
-                let (appended_ms, end) = (last.time_ms, segment.end());
-                let too_old = segment.age.is_expired(ages, max, appended_ms, end);
-                if !too_old && segment.is_sealed() && segment.age.request_load() {
+                let age = &segment.age;
+                let entry_ms = age.appended_from(ages.now_ms, last.time_ms, segment.end());
+                let times = age.times(last.next_offset, entry_ms);
+                let too_old = config.inherited.is_expired(ages, max, times);
+                if !too_old && segment.is_sealed() && age.request_load(last.next_offset) {
                     self.scheduler.read_age(segment);
                 }
-                too_old && append_age_min.is_none_or(|min| ages.is_over(appended_ms, min))
+                too_old && append_age_min.is_none_or(|min| ages.is_over(times.appended_ms, min))
             });
             if !too_large && !too_old {
                 break;

@@ -97,7 +97,7 @@ impl Scheduler {
         self.wake_maintenance.notify_one();
     }
 
-    /// Queues a sealed segment for the maintenance thread to load its newest timestamp.
+    /// Queues a sealed segment for the maintenance thread to load the times of its records.
     pub(crate) fn read_age(&self, segment: &Arc<Segment>) {
         self.queue.lock().ages.push_back(Arc::clone(segment));
         self.wake_maintenance.notify_one();

@@ -34,7 +34,7 @@ impl Store {
         result
     }
 
-    /// Loads the newest timestamp of one segment queued by retention. Blocking; runs on the
+    /// Loads the times of one segment queued by retention. Blocking; runs on the
     /// maintenance thread.
     pub fn read_next_age(&self) {
         let shared = self.shared();
@@ -42,16 +42,14 @@ impl Store {
         let Some(segment) = segment.filter(|segment| !segment.is_deleted()) else {
             return;
         };
-        let footer = shared
+        let loaded = shared
             .disk
             .open(&segment.path, crate::disk::OpenMode::Existing)
-            .map_err(Error::io("reading a segment's newest timestamp"))
-            .and_then(|file| segment.read_footer(&*file));
-        match footer {
-            Ok(Some(footer)) if footer.first == segment.first => {
-                segment.age.set_max_timestamp(footer.index.max_timestamp);
-            }
-            // Fall back to the time of the last append.
+            .map_err(Error::io("reading a segment's times"))
+            .and_then(|file| segment.load_times(&*file));
+        match loaded {
+            Ok(true) => {}
+            // Fall back to the time of the last entry.
             other => {
                 tracing::debug!(file = %segment.name(), ?other, "no valid footer to determine the segment's age")
             }

@@ -67,6 +67,34 @@ impl SavedLog {
         })
     }
 
+    /// At most `count` ascending offsets, each with a time by which all records below it had been
+    /// appended. The times are about evenly spaced.
+    ///
+    /// # Errors
+    /// [`Error::BadManifest`], or the store's error.
+    pub async fn ages(&self, count: u32) -> Result<Vec<(i64, i64)>> {
+        let manifest = self.objects.manifest(&self.pointer, Source::Cache).await?;
+        let offsets = self.entry.log_start..self.pointer.uploaded;
+        let mut rows = Vec::new();
+        for root_row in Vec::from_iter(manifest.root_rows(offsets.clone()).copied()) {
+            rows.extend(manifest.expand(&root_row, &offsets).await?);
+        }
+        rows.retain(|row| !row.is_gap());
+        let Some((first, last)) = rows.first().zip(rows.last()) else {
+            return Ok(Vec::new());
+        };
+        let step_ms = last.appended_ms.abs_diff(first.appended_ms) / u64::from(count) + 1;
+        let step = |row: &Row| row.appended_ms.abs_diff(first.appended_ms) / step_ms;
+        let steps = rows
+            .chunk_by(|a, b| step(a) == step(b))
+            .take(count as usize);
+        let ages = steps.filter_map(|rows| {
+            let appended_ms = rows.iter().map(|row| row.appended_ms).max()?;
+            Some((rows.last()?.next, appended_ms))
+        });
+        Ok(ages.collect())
+    }
+
     /// The extents that have offsets from `offset` on.
     pub(super) fn extents_from(&self, offset: i64) -> &[Extent] {
         let extents = &self.entry.extents;

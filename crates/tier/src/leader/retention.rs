@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use timberline_runtime::PastBug;
-use timberline_storage::{Ages, TierPointer, is_expired};
+use timberline_storage::{Ages, Inherited, TierPointer, Times};
 
 use super::{Leader, Policy};
 use crate::bucket::Source;
@@ -35,18 +35,25 @@ impl Known {
     }
 
     /// Whether retention removes the oldest row, if the later records have `later_bytes`.
-    fn has_expired(&self, row: &Row, later_bytes: u64, policy: &Policy, ages: &Ages) -> bool {
+    fn has_expired(
+        &self,
+        row: &Row,
+        later_bytes: u64,
+        (policy, inherited): (&Policy, &Inherited),
+        ages: &Ages,
+    ) -> bool {
         let max_timestamp = if row.is_gap() {
             i64::MAX
         } else {
             row.max_timestamp
         };
-        let is_too_old = |max| is_expired(ages, max, max_timestamp, self.appended_ms(row));
+        let times = Times {
+            end: row.next,
+            max_timestamp,
+            appended_ms: self.appended_ms(row),
+        };
         policy.retention_bytes.is_some_and(|max| later_bytes >= max)
-            || policy.retention_ms.is_some_and(is_too_old)
-                && policy
-                    .retention_min_ms
-                    .is_none_or(|min| ages.is_over(self.appended_ms(row), min))
+            || (policy.retention_ms).is_some_and(|max| inherited.is_expired(ages, max, times))
     }
 }
 
@@ -96,7 +103,7 @@ impl Leader {
                     && self.retention.has_expired(
                         row,
                         local_bytes + bytes.saturating_sub(row.served_bytes()),
-                        policy,
+                        (policy, &self.remote.log.config().inherited),
                         ages,
                     )
             })
@@ -112,7 +119,7 @@ impl Leader {
         if pointer.log_start >= pointer.uploaded {
             return Ok(self.without_objects(pointer.log_start));
         }
-        let objects = &self.remote.objects;
+        let (objects, config) = (&self.remote.objects, self.remote.log.config());
         let manifest = objects.manifest(&pointer, Source::Cache).await?;
         let (offsets, local_bytes) = self.evicted();
         let rows = manifest.slice(offsets.clone()).await?;
@@ -121,9 +128,12 @@ impl Leader {
             for row in manifest.expand(root_row, &offsets).await? {
                 let later_bytes = bytes.saturating_sub(row.served_bytes());
                 if row.next > self.remote.log.removable_below()
-                    || !self
-                        .retention
-                        .has_expired(&row, local_bytes + later_bytes, policy, ages)
+                    || !self.retention.has_expired(
+                        &row,
+                        local_bytes + later_bytes,
+                        (policy, &config.inherited),
+                        ages,
+                    )
                 {
                     self.retention.evicted = Some((row.first..offsets.end, bytes, row));
                     return manifest.with_totals(pointer).await;

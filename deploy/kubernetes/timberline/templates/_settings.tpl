@@ -11,6 +11,8 @@
 - {name: TIMBERLINE_STORAGE__DATA_DIR, value: /data/broker}
 - name: TIMBERLINE_CLUSTER__SEEDS
   valueFrom: {configMapKeyRef: {name: {{ $name }}-seeds, key: seeds}}
+- name: TIMBERLINE_BOOTSTRAP_ALONE
+  valueFrom: {configMapKeyRef: {name: {{ $name }}-seeds, key: alone, optional: true}}
 - {name: TIMBERLINE_LISTEN__GRPC, value: "0.0.0.0:7071"}
 - {name: TIMBERLINE_LISTEN__PEER, value: "0.0.0.0:7072"}
 - {name: TIMBERLINE_LISTEN__HTTP, value: "0.0.0.0:7073"}

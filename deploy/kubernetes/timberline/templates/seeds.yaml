@@ -13,4 +13,7 @@ metadata:
   {{- include "timberline.metadata" (list . nil nil) | nindent 2 }}
 data:
   seeds: {{ join "," $seeds | quote }}
+  {{- if eq (len $seeds) 1 }}
+  alone: "true"
+  {{- end }}
 {{- end }}

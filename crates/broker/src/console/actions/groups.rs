@@ -149,10 +149,5 @@ pub(super) async fn reset(cluster: &Overview, form: Reset) -> Result<Report, Api
             format!("{partitions} of {} will be reset.", form.topic)
         }
     };
-    if validate_only && matches!(form.to, Target::End) {
-        report
-            .warnings
-            .push("The group also skips what open transactions have written so far.".to_owned());
-    }
     Ok(report)
 }

@@ -62,7 +62,7 @@ async fn fingerprint(cluster: &Overview, id: &str) -> Result<Value, ApiError> {
 }
 
 fn no_dead_letter_topic() -> ApiError {
-    ApiError::invalid("queue", "the queue has no dead-letter topic")
+    ApiError::invalid("queue", "the queue's dead-letter topic does not exist")
 }
 
 pub(super) async fn alter(cluster: &Overview, form: Alter) -> Result<Report, ApiError> {
@@ -124,7 +124,7 @@ pub(super) async fn alter(cluster: &Overview, form: Alter) -> Result<Report, Api
             .settings
             .dead_letter_topic
             .as_ref()
-            .is_none_or(|name| cluster.table().topic_named(name).is_none())
+            .is_some_and(|name| cluster.table().topic_named(name).is_none())
     {
         return Err(no_dead_letter_topic());
     }
@@ -326,6 +326,11 @@ pub(super) async fn redrive(cluster: &Overview, form: Redrive) -> Result<Report,
         .iter()
         .find(|entry| entry.key == DEAD_LETTER_TOPIC && !entry.value.is_empty());
     let setting = setting.ok_or_else(no_dead_letter_topic)?;
+    if setting.source() == v1::ConfigSource::Default
+        && cluster.table().topic_named(&setting.value).is_none()
+    {
+        return Ok(Report::of("The queue has no dead letters."));
+    }
     match &form.confirmed {
         None => form.preview(cluster, &setting.value).await,
         Some((queue, ends, _)) => {

@@ -1,4 +1,5 @@
-//! AlterConfigs and IncrementalAlterConfigs, for topics, groups and the replication throttle.
+//! AlterConfigs and IncrementalAlterConfigs, for topics, groups, the cluster's defaults and the
+//! replication throttle.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,9 @@ use timberline_proto::v1::{
     AlterConfigRequest, AlterQueueConfigRequest, ConfigChange, ConfigSource,
 };
 
-use super::configs::{BROKER, GROUP, LIST, TOPIC, entries, kind, normalized};
+use super::configs::{BROKER, GROUP, TOPIC, entries};
+use super::defaults;
+use super::keys::{LIST, kind, normalized};
 use crate::kafka::cluster::named;
 use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
@@ -42,7 +45,15 @@ async fn change(
         return (0, None);
     }
     if kind == BROKER {
-        let done = super::throttle::change(client, name, &changes, validate_only);
+        let is_default = |change: &ConfigChange| defaults::topic_key(&change.key).is_some();
+        let (of_topics, others): (Vec<_>, Vec<_>) = changes.into_iter().partition(is_default);
+        // The throttle is validated first, so that a request changes both or neither.
+        let done = async {
+            super::throttle::change(client, name, &others, true)?;
+            defaults::change(client, name, of_topics, validate_only).await?;
+            super::throttle::change(client, name, &others, validate_only)
+        };
+        let done = done.await;
         return done.map_or_else(|cause| error::code_and_message(&cause), |()| (0, None));
     }
     if kind == GROUP {
@@ -78,6 +89,9 @@ async fn keys_set_on(client: &Client, resource: (i8, &str)) -> Result<Vec<String
             .filter(|entry| entry.source() == ConfigSource::Topic)
             .map(|entry| entry.key)
             .collect(),
+        BROKER if resource.1.is_empty() => {
+            Vec::from_iter(defaults::describe(client, true, false).map(|entry| entry.name))
+        }
         BROKER => Vec::from_iter(super::throttle::entry(client).map(|entry| entry.name)),
         _ => Vec::new(),
     })
@@ -151,7 +165,11 @@ pub(in crate::kafka) async fn alter_incrementally(
                     rejection = Some((Code::InvalidRequest.number(), Some(cause)));
                 }
                 APPEND | SUBTRACT if kind(&entry.name) == LIST => {
-                    match entries(client, target).await {
+                    let known = match target.0 {
+                        BROKER => Ok(defaults::entries(client).collect()),
+                        _ => entries(client, target).await,
+                    };
+                    match known {
                         Ok(known) => {
                             let now = known.into_iter().find(|known| known.key == entry.name);
                             let now = now.map(|known| known.value).unwrap_or_default();

@@ -1,19 +1,18 @@
 //! DescribeConfigs and ListConfigResources, for topics, groups and the broker settings that have a
 //! Kafka equivalent.
 
-use std::collections::BTreeSet;
-use std::sync::LazyLock;
-
 use timberline_kafka::messages::{describe_configs, list_config_resources};
 use timberline_node::{Operation, Resource};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
-    ConfigEntry, ConfigSource, DescribeConfigRequest, DescribeQueueConfigRequest, ListTopicsRequest,
+    ConfigEntry, ConfigSource, DescribeConfigRequest, DescribeQueueConfigRequest,
+    DescribeTopicDefaultsRequest, ListTopicsRequest,
 };
-use timberline_state::topic::config::{Defaults, KEYS, majority};
+use timberline_state::topic::config::{CLEANUP_POLICY, Defaults, KEYS, TIMESTAMPS_UNTIL, majority};
 
-use super::LONG;
-use crate::config::{self, AccessMode, BrokerConfig, TlsUse};
+use super::defaults;
+use super::keys::{broker_synonym, kind, source};
+use crate::config::{self, AccessMode, TlsUse};
 use crate::kafka::cluster::named;
 use crate::kafka::groups::timing;
 use crate::kafka::response::HandlerResult;
@@ -27,92 +26,10 @@ pub(super) const GROUP: i8 = 32;
 const GROUP_SOURCE: i8 = 8;
 /// The default replication factor, given enough brokers.
 const REPLICAS: usize = 3;
-/// Configuration value types.
-const BOOLEAN: i8 = 1;
-const TEXT: i8 = 2;
-const INTEGER: i8 = 3;
-const DOUBLE: i8 = 6;
-pub(super) const LIST: i8 = 7;
-
-/// Kafka's number for a configuration source.
-pub(super) fn source(source: ConfigSource) -> i8 {
-    match source {
-        ConfigSource::Topic => 1,
-        ConfigSource::Broker => 4,
-        ConfigSource::Default | ConfigSource::Unspecified => 5,
-    }
-}
 
 /// The replication factor of a topic that is created without one.
 pub(super) fn default_replicas(client: &Client) -> usize {
     client.session.brokers().len().clamp(1, REPLICAS)
-}
-
-pub(super) fn kind(key: &str) -> i8 {
-    match key {
-        "advertised.listeners"
-        | "log.dirs"
-        | "cleanup.policy"
-        | "follower.replication.throttled.replicas"
-        | "leader.racks"
-        | "leader.replication.throttled.replicas"
-        | "share.retry.backoff.ms" => LIST,
-        key if key.starts_with("share.") && (key.ends_with(".ms") || key.contains(".max.")) => {
-            INTEGER
-        }
-        key if key.starts_with("consumer.") => INTEGER,
-        "share.delivery.count.limit" => INTEGER,
-        "broker.id"
-        | "default.replication.factor"
-        | "index.interval.bytes"
-        | "log.segment.bytes"
-        | "max.message.bytes"
-        | "message.max.bytes"
-        | "min.insync.replicas"
-        | "node.id"
-        | "num.partitions"
-        | "offsets.retention.minutes"
-        | "segment.bytes"
-        | "segment.index.bytes" => INTEGER,
-        "flush.messages" => LONG,
-        "min.cleanable.dirty.ratio" => DOUBLE,
-        "preallocate" => BOOLEAN,
-        key if key.starts_with("remote.") || key.ends_with(".enable") => BOOLEAN,
-        key if key.starts_with("compression.") && key.ends_with(".level") => INTEGER,
-        key if key.ends_with(".ms") || key.ends_with(".bytes") => LONG,
-        _ => TEXT,
-    }
-}
-
-/// The Kafka broker key that holds the default for a topic key, if any.
-fn broker_synonym(key: &str) -> Option<String> {
-    Some(match key {
-        "compression.gzip.level"
-        | "compression.lz4.level"
-        | "compression.type"
-        | "compression.zstd.level"
-        | "min.insync.replicas"
-        | "unclean.leader.election.enable" => key.to_owned(),
-        "delete.retention.ms" | "max.compaction.lag.ms" | "min.compaction.lag.ms" => {
-            format!("log.cleaner.{key}")
-        }
-        "file.delete.delay.ms" => "log.segment.delete.delay.ms".to_owned(),
-        "flush.messages" => "log.flush.interval.messages".to_owned(),
-        "flush.ms" => "log.flush.interval.ms".to_owned(),
-        "follower.replication.throttled.replicas"
-        | "leader.racks"
-        | "leader.replication.throttled.replicas"
-        | "segment.reuse"
-        | "write.caching" => {
-            return None;
-        }
-        "max.message.bytes" => "message.max.bytes".to_owned(),
-        "min.cleanable.dirty.ratio" => "log.cleaner.min.cleanable.ratio".to_owned(),
-        "segment.index.bytes" => "log.index.size.max.bytes".to_owned(),
-        "segment.jitter.ms" => "log.roll.jitter.ms".to_owned(),
-        "segment.ms" => "log.roll.ms".to_owned(),
-        key => format!("log.{key}"),
-    })
 }
 
 /// Optional details that the caller requested.
@@ -141,6 +58,10 @@ pub(in crate::kafka) async fn describe(
                 let allowed = client
                     .session
                     .allow(Operation::DescribeConfigs, Resource::Cluster);
+                // A default may just have been changed through another broker.
+                if allowed.is_ok() {
+                    let _ = client.session.call(DescribeTopicDefaultsRequest {}).await;
+                }
                 allowed.and_then(|()| broker_config(client, &resource.resource_name, include))
             }
             _ => Err(unsupported_resource()),
@@ -206,20 +127,9 @@ pub(super) async fn entries(
             });
         }
     }
+    // Kafka rejects this key, so a mirror back to Kafka must not find it.
+    entries.retain(|entry| entry.key != TIMESTAMPS_UNTIL);
     Ok(entries)
-}
-
-/// Whether the broker's configuration changes the default of a topic key.
-fn is_configured(client: &Client, key: &str) -> bool {
-    static BUILT_IN: LazyLock<BrokerConfig> = LazyLock::new(BrokerConfig::default);
-    let (log, built_in) = (&client.session.config().log, &BUILT_IN.log);
-    match key {
-        "max.message.bytes" => log.max_message_bytes != built_in.max_message_bytes,
-        "retention.bytes" => log.retention_bytes != built_in.retention_bytes,
-        "retention.ms" => log.retention_time != built_in.retention_time,
-        "segment.bytes" => log.segment_bytes != built_in.segment_bytes,
-        _ => false,
-    }
 }
 
 /// The configuration of a topic or a group.
@@ -233,11 +143,11 @@ async fn own_config(
         ConfigSource::Topic if is_group => GROUP_SOURCE,
         _ => source(of),
     };
-    let entries = entries(client, resource).await?.into_iter().map(|entry| {
-        let inherited = match !is_group && is_configured(client, &entry.key) {
-            true => ConfigSource::Broker,
-            false => ConfigSource::Default,
-        };
+    let entries = entries(client, resource).await?.into_iter();
+    let defaults = client.session.topic_defaults();
+    let entries = entries.map(|entry| {
+        let default = (defaults.iter()).find(|at| at.key == entry.key && at.key != CLEANUP_POLICY);
+        let inherited = default.map_or(ConfigSource::Default, ConfigEntry::source);
         let mut synonyms = Vec::new();
         if include.synonyms {
             if entry.source() == ConfigSource::Topic {
@@ -293,7 +203,7 @@ fn broker_config(
         true => config::keys(),
         false => Vec::new(),
     };
-    // An empty name selects the defaults of the cluster, of which Kafka sets one.
+    // An empty name selects the defaults of the cluster, of which Kafka always sets one.
     let is_cluster = broker.is_empty();
     let values = broker_settings(client)
         .into_iter()
@@ -311,15 +221,13 @@ fn broker_config(
             }
         });
     let throttle = super::throttle::entry(client).filter(|_| !is_cluster);
-    Ok(values.chain(throttle).collect())
+    let defaults = defaults::describe(client, is_cluster, include.documentation);
+    Ok(values.chain(defaults).chain(throttle).collect())
 }
 
 /// Kafka's key, the corresponding Timberline key (or an empty string), and the value.
 fn broker_settings(client: &Client) -> Vec<(&'static str, &'static str, String)> {
-    let bound =
-        |bound: Option<u64>| bound.map_or_else(|| "-1".to_owned(), |entry| entry.to_string());
     let config = client.session.config();
-    let log = &config.log;
     let (id, addresses) = client.session.local_broker();
     let scheme = match (config.tls.kafka, config.access.mode) {
         (TlsUse::Required, AccessMode::Off) => "SSL",
@@ -353,26 +261,6 @@ fn broker_settings(client: &Client) -> Vec<(&'static str, &'static str, String)>
             config.limits.message_bytes_max.0.to_string(),
         ),
         ("log.dirs", "storage.data_dir", data_dir),
-        (
-            "log.retention.bytes",
-            "log.retention_bytes",
-            bound(log.retention_bytes.0.map(|entry| entry.0)),
-        ),
-        (
-            "log.retention.ms",
-            "log.retention_time",
-            bound(log.retention_time.0.map(|entry| entry.0)),
-        ),
-        (
-            "log.segment.bytes",
-            "log.segment_bytes",
-            log.segment_bytes.0.to_string(),
-        ),
-        (
-            "message.max.bytes",
-            "log.max_message_bytes",
-            log.max_message_bytes.0.to_string(),
-        ),
         ("min.insync.replicas", "", majority(replicas).to_string()),
         ("node.id", "broker.id", id.to_string()),
         (
@@ -431,44 +319,4 @@ pub(in crate::kafka) async fn list(
     );
     response.config_resources = all.collect();
     Ok(response)
-}
-
-/// Reads a value as Kafka does: without spaces around it or its items, without repeated items, and
-/// with any negative `retention.bytes` as unlimited.
-pub(super) fn normalized(key: &str, value: &str) -> String {
-    match key {
-        "retention.bytes" if value.trim().parse().is_ok_and(|bytes: i64| bytes < 0) => {
-            "-1".to_owned()
-        }
-        "cleanup.policy" => {
-            let mut seen = BTreeSet::new();
-            let items = value.split(',').map(str::trim);
-            Vec::from_iter(items.filter(|item| seen.insert(*item))).join(",")
-        }
-        _ => value.trim().to_owned(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Kafka 4.3.1 reports these types, and accepts a list with repeated items.
-    #[test]
-    fn types_and_lists_are_as_in_kafka() {
-        for (key, expected) in [
-            ("min.cleanable.dirty.ratio", DOUBLE),
-            ("unclean.leader.election.enable", BOOLEAN),
-            ("compression.zstd.level", INTEGER),
-            ("segment.index.bytes", INTEGER),
-            ("num.partitions", INTEGER),
-            ("log.retention.bytes", LONG),
-        ] {
-            assert_eq!(kind(key), expected, "{key}");
-        }
-        assert_eq!(
-            normalized("cleanup.policy", "delete, compact,delete"),
-            "delete,compact"
-        );
-    }
 }

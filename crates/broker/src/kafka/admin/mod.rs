@@ -3,6 +3,8 @@
 pub(super) mod acls;
 pub(super) mod config_changes;
 pub(super) mod configs;
+mod defaults;
+mod keys;
 pub(super) mod placement;
 pub(super) mod quorum;
 pub(super) mod quotas;

@@ -138,6 +138,8 @@ async fn change(
     }
     let request = AlterQuotaRequest {
         quota: Some(quota),
+        // Kafka accepts quotas for users that cannot log in.
+        prepare: true,
         ..AlterQuotaRequest::default()
     };
     client.session.call(request).await.map(drop)

@@ -33,7 +33,7 @@ pub(super) fn change(
         let rate = match value {
             None => None,
             Some(_) if !is_known => {
-                let cause = "a broker reads its configuration at startup; only its replication throttle can be changed";
+                let cause = "a broker reads its configuration at startup; only its replication throttle and the cluster's defaults for topics can be changed";
                 return Err(ApiError::new(Reason::InvalidArgument, cause));
             }
             Some(_) if !is_local => {

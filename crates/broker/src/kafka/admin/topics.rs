@@ -127,7 +127,7 @@ async fn create_one(
     let config = topic.configs.into_iter();
     let config = config.map(|entry| match entry.value {
         Some(value) => {
-            let value = super::configs::normalized(&entry.name, &value);
+            let value = super::keys::normalized(&entry.name, &value);
             Ok((entry.name, value))
         }
         None => {
@@ -182,7 +182,7 @@ async fn create_one(
                 Err(_) => value,
             }),
             name,
-            config_source: super::configs::source(ConfigSource::Topic),
+            config_source: super::keys::source(ConfigSource::Topic),
             ..create_topics::CreatableTopicConfigs::default()
         };
         result.configs = Some(requested.into_iter().map(entry).collect());
@@ -202,7 +202,7 @@ async fn create_one(
         let configs = entries
             .into_iter()
             .map(|entry| create_topics::CreatableTopicConfigs {
-                config_source: super::configs::source(entry.source()),
+                config_source: super::keys::source(entry.source()),
                 read_only: false,
                 is_sensitive: false,
                 name: entry.key,

@@ -123,6 +123,8 @@ pub(in crate::kafka) async fn alter(
                 );
                 let request = AlterUserRequest {
                     name: upsertion.name.clone(),
+                    // Kafka accepts passwords without a SASL listener.
+                    prepare: true,
                     set: vec![ScramCredential {
                         mechanism: mechanism.into(),
                         iterations: credential.iterations,

@@ -95,6 +95,7 @@ async fn shutdown_releases_the_peer_port_although_peers_are_silent() {
     let (mut config, peer) = (config(dir.path()), free_peer());
     config.listen.peer = peer.parse().unwrap();
     config.cluster.seeds.0 = vec![peer.clone()];
+    config.cluster.bootstrap_alone = true;
     for round in 0..10 {
         config.storage.data_dir = dir.path().join(round.to_string());
         let broker = Broker::start(config.clone()).await.unwrap();

@@ -40,7 +40,7 @@ async fn secured() -> TestBroker {
     let mut broker = TestBroker::start().await;
     let address = broker.broker().grpc_addr().to_string();
     let client = timberline_client::Client::connect(ClientOptions::default().bootstrap([address]));
-    let admin: Admin = client.await.unwrap().admin();
+    let admin: Admin = client.await.unwrap().admin().preparing_access(true);
     for topic in ["orders", "secret"] {
         let new = timberline_client::NewTopic::new(topic, 1);
         admin.create_topic(new).await.unwrap();
@@ -410,7 +410,7 @@ async fn setting_a_byte_quota_keeps_the_request_quota() {
     let broker = TestBroker::start().await;
     let address = broker.broker().grpc_addr().to_string();
     let client = timberline_client::Client::connect(ClientOptions::default().bootstrap([address]));
-    let admin: Admin = client.await.unwrap().admin();
+    let admin: Admin = client.await.unwrap().admin().preparing_access(true);
     let mut quota = Quota {
         user: Some("ann".to_owned()),
         ..Quota::default()

@@ -1,10 +1,7 @@
-use timberline_client::{
-    Client, ConsumerOptions, Error, GroupOptions, Isolation, ProducerRecord, TransactionOptions,
-};
+use timberline_client::{Client, Error, GroupOptions, ProducerRecord, TransactionOptions};
 
 async fn convert(client: &Client) -> Result<(), Error> {
-    let committed = ConsumerOptions::default().isolation(Isolation::ReadCommitted);
-    let options = GroupOptions::new("convert").topics(["prices"]).auto_commit(None).fetch(committed);
+    let options = GroupOptions::new("convert").topics(["prices"]).auto_commit(None);
     let mut consumer = client.group_consumer(options).await?;
     let mut producer = client.transactional_producer("convert-1", TransactionOptions::default()).await?;
     loop {

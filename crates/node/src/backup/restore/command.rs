@@ -1,4 +1,4 @@
-//! Turns a restore point that has been read into the metadata command that creates its topics. No I/O.
+//! Turns a restore point that has been read into the metadata command that creates its topics.
 
 use timberline_proto::error::ApiError;
 use timberline_proto::{internal as pb, v1};
@@ -16,9 +16,9 @@ use timberline_tier::backup::{Point, PointStatus, SavedTopic};
 use timberline_tier::{Error, Origin};
 use uuid::Uuid;
 
-use super::differences;
 use super::kind::{Access, Kind, Records, Restore};
 use super::source::{Source, rejected, unreadable};
+use super::{ages, differences};
 use crate::backup::{describe_point, point_ref};
 use crate::peer::calls::Payload;
 use crate::replication::metadata::frontend::{PRODUCER_IDS_PER_MS, producer_id_floor};
@@ -55,7 +55,7 @@ pub(super) struct Plan {
 /// A topic's settings as of a point.
 pub(in crate::backup) fn saved_config(replicas: &LocalReplicas, saved: &SavedTopic) -> TopicConfig {
     let explicit = saved.config.clone().into_iter().collect();
-    TopicConfig::resolve(&explicit, &replicas.metadata.bounds.defaults)
+    TopicConfig::resolve(&explicit, &replicas.metadata.defaults())
 }
 
 /// Whether a restore reads all records of the topic before it serves any.
@@ -86,6 +86,7 @@ fn restored_topic(
             pointer: (log.pointer().filter(|_| !is_local))
                 .map(|pointer| pointer.to_bytes())
                 .unwrap_or_default(),
+            ages: Vec::new(),
         });
     }
     let source = Origin {
@@ -183,7 +184,7 @@ impl Plan {
             }
             self.sizes.push(size);
         }
-        let defaults = &replicas.metadata.bounds.defaults;
+        let defaults = &replicas.metadata.defaults();
         differences::keep_retention(point.info(), defaults, &mut topics, &mut self.notes);
         for topic in &mut topics {
             let config =
@@ -289,7 +290,7 @@ fn whole_point(
     Ok(restore)
 }
 
-pub(super) fn build(
+pub(super) async fn build(
     replicas: &LocalReplicas,
     request: &Restore<'_>,
     loaded: &Loaded,
@@ -328,5 +329,8 @@ pub(super) fn build(
             }
         }
     });
+    if let Some(restore) = &mut plan.command {
+        Box::pin(ages::add(replicas, &loaded.point, restore)).await;
+    }
     Ok(plan)
 }

@@ -8,6 +8,7 @@ use timberline_state::access::Acl;
 use timberline_state::metadata::plan;
 use timberline_state::metadata::table::Table;
 use timberline_state::topic::config::{Defaults, Explicit, TopicConfig};
+use timberline_state::topic::defaults::{inherited, keeps_more};
 use timberline_state::topic::name::is_internal;
 use timberline_tier::backup::PointInfo;
 
@@ -24,28 +25,21 @@ fn list<'a>(names: impl IntoIterator<Item = &'a String>) -> Option<String> {
     }
 }
 
-/// Sets the retention that topics inherited in the source, where these brokers would keep less.
+/// Sets the retention that topics inherited in the source, where this cluster would keep less.
 pub(super) fn keep_retention(
     info: &PointInfo,
     defaults: &Defaults,
     topics: &mut [pb::CreateTopic],
     notes: &mut Vec<String>,
 ) {
-    let limits = |config: TopicConfig| {
-        [
-            ("retention.ms", config.retention_ms),
-            ("retention.bytes", config.retention_bytes),
-        ]
-    };
-    let before = limits(TopicConfig::resolve(&info.defaults, defaults));
-    let after = limits(TopicConfig::resolve(&Explicit::new(), defaults));
-    let is_lower = |key: &str| {
-        let mut pairs = before.iter().zip(&after).filter(|(at, _)| at.0 == key);
-        pairs.any(|(old, new)| new.1.unwrap_or(u64::MAX) < old.1.unwrap_or(u64::MAX))
-    };
-    for (key, own) in defaults.values() {
+    const OF_COMPACTION: [&str; 2] = ["delete.retention.ms", "min.compaction.lag.ms"];
+    for (key, own) in inherited(defaults) {
+        let is_of_compaction = OF_COMPACTION.contains(&key.as_str());
+        let deletes = is_of_compaction || key.starts_with("retention.");
         let applies = |config: &Explicit| {
-            key != "retention.bytes" || !TopicConfig::resolve(config, defaults).delivery.is_used()
+            let config = TopicConfig::resolve(config, defaults);
+            (key != "retention.bytes" || !config.delivery.is_used())
+                && (!is_of_compaction || config.compaction.is_some())
         };
         let inherits = |topic: &pb::CreateTopic| {
             !is_internal(&topic.name)
@@ -57,8 +51,8 @@ pub(super) fn keep_retention(
             continue;
         };
         match info.defaults.get(&key) {
-            Some(saved) if is_lower(&key) => {
-                notes.push(format!("{key}={saved}, which the source's brokers supplied, is set on {names}, because the default here is {own}"));
+            Some(saved) if deletes && keeps_more(saved, &own) => {
+                notes.push(format!("{key}={saved}, which was the source's default, is set on {names}, because the default here is {own}"));
                 for topic in topics.iter_mut().filter(|topic| inherits(topic)) {
                     topic.config.insert(key.clone(), saved.clone());
                 }

@@ -98,7 +98,7 @@ async fn check_repeats(
     };
     let is_unknown = |name: &&String| !table.access().users.contains_key(*name);
     let is_remote = |topic: &&Arc<Topic>| {
-        let config = TopicConfig::resolve(&topic.config, &replicas.metadata.bounds.defaults);
+        let config = TopicConfig::resolve(&topic.config, &replicas.metadata.defaults());
         let mut partitions = topic.restore.iter().flat_map(|at| &at.partitions);
         request.download
             && !config.tiering.is_enabled
@@ -254,7 +254,7 @@ async fn prepare(
     }
     check_empty()?;
     let loaded = load(replicas, kind, (source, chosen?), &mut notes).await?;
-    command::build(replicas, &request, &loaded, notes)
+    command::build(replicas, &request, &loaded, notes).await
 }
 
 /// Describes a restore without changing anything.

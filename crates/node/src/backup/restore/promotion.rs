@@ -53,7 +53,7 @@ impl Promotion {
         );
         let mut notes = Vec::new();
         let loaded = plan::load(replicas, request.kind, chosen, &mut notes).await?;
-        let mut built = command::build(replicas, &request, &loaded, notes)?;
+        let mut built = command::build(replicas, &request, &loaded, notes).await?;
         let mut restore = built.command.take().unwrap_or_default();
         {
             let table = replicas.metadata.table();

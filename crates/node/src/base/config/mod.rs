@@ -12,6 +12,7 @@ mod schema;
 mod setting;
 mod units;
 
+pub(crate) use derived::SHARED_KEYS;
 pub use load::{ConfigError, Overrides, load, misspelt_variables};
 pub use memory::{MEMORY_MIN, memory_limit};
 pub use reference::{explain, topic_keys};

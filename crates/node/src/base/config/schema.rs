@@ -190,8 +190,8 @@ sections! {
         /// TLS. To migrate, roll out `optional`, then `preferred`, then `required` to all brokers.
         peer: TlsUse = TlsUse::Off;
         /// Common names or DNS names of the brokers' certificates. Only these are admitted as
-        /// brokers. One `*` in a name stands for any characters but a dot. If empty: `broker` if that
-        /// is this broker's common name, and otherwise `*`, which admits any server certificate.
+        /// brokers. One `*` in a name stands for any characters but a dot. If empty: this broker's own
+        /// name and, unless that is `broker`, those that the seeds and the registered brokers present.
         peer_names: CertificateNames = CertificateNames::default();
     }
 
@@ -263,6 +263,9 @@ sections! {
         /// Peer addresses of the brokers used to bootstrap or join the cluster. Use the same list
         /// on all brokers. Empty: bootstrap a single-broker cluster.
         seeds: HostPorts = HostPorts::default();
+        /// Lets an only seed create a cluster before any other broker has started. Remove this once
+        /// others have joined: with a new disk, the seed would create a second cluster.
+        bootstrap_alone: bool = false;
         /// Followers start an election after receiving nothing from the leader for this long.
         election_timeout: Span = Span(300), Span(50) => Span(60 * SECOND);
         /// Interval between leader heartbeats. Must be shorter than election_timeout; a third of it
@@ -354,10 +357,11 @@ sections! {
         connection_window: ByteSize = ByteSize(8 * MIB), ByteSize(64 * KIB) => ByteSize(GIB);
     }
 
-    /// Topic defaults and log maintenance.
+    /// Topic defaults and log maintenance. For each default, the cluster adopts the value that deletes
+    /// least of all that a broker has had. `timberline cluster defaults` shows and overrides it.
     log: LogSection {
-        /// Default for retention.ms: a segment is deleted once its newest record is older than
-        /// this. "none" retains segments indefinitely.
+        /// Default for retention.ms: a segment is deleted this long after the append of its last
+        /// record. "none" retains segments indefinitely.
         retention_time: Maybe<Span> = Maybe(Some(Span(7 * DAY))), Maybe(Some(Span(1))) => Maybe(Some(Span(CENTURY)));
         /// Default for retention.bytes, per partition. "none" means unlimited.
         retention_bytes: Maybe<ByteSize> = Maybe(None), Maybe(Some(ByteSize(1))) => Maybe(Some(ByteSize(1 << 60)));

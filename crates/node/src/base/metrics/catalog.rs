@@ -280,7 +280,7 @@ metrics! {
     SHARE_GROUP_RECORDS: Gauge "timberline_share_group_records" ["group", "state"] Broker ("3 × `metrics.groups_max`")
         "Unfinished records by state: locked (held by a worker), retrying (in back-off), dead_letter_pending (not yet copied).";
     SHARE_GROUP_FINISHED: Counter "timberline_share_group_finished_total" ["group", "outcome"] Broker ("6 × `metrics.groups_max`")
-        "Finished offsets by outcome: accepted, dead_lettered, dropped (no dead-letter topic), lost (deleted by retention or a trim), skipped (markers, aborted and compacted records), discarded (by an operator). The totals survive failover.";
+        "Finished offsets by outcome: accepted, dead_lettered, dropped (only by brokers up to 0.1.5), lost (deleted by retention or a trim), skipped (markers, aborted and compacted records), discarded (by an operator). The totals survive failover.";
     SHARE_GROUP_DEAD_LETTERS: Gauge "timberline_share_group_awaiting_redrive_records" ["group"] Broker ("`metrics.groups_max`")
         "Records in the queue's dead-letter topic that its redrives have not handled. Includes those of others that share the topic.";
     SHARE_GROUP_WORKERS: Gauge "timberline_share_group_workers" ["group"] Broker ("`metrics.groups_max`") "Workers of the queue.";

@@ -15,6 +15,7 @@ use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{GroupConfig, id_bytes, topic_id};
 use timberline_state::queues::delivery::{DeadLetter, DeadLetterStep};
 use timberline_state::queues::settings::DEAD_LETTER_TOPIC;
+use timberline_state::topic::dead_letters;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
@@ -27,6 +28,7 @@ use crate::base::api_errors;
 use crate::base::log_limiter::LogLimiter;
 use crate::coordinator::{Host, now};
 use crate::peer::calls;
+use crate::queues::defaults::ensure_dead_letter_topic;
 use crate::replication::ack::Ticket;
 use crate::replication::shard::Work;
 
@@ -83,20 +85,32 @@ impl Forwarder<'_> {
         metadata.table().group_config(&self.share.group)
     }
 
-    /// Where dead letters go now. `None` if the queue has no dead-letter topic.
+    fn has_default_topic(&self) -> bool {
+        let (table, group) = (
+            self.share.host.controller.metadata.table(),
+            &self.share.group,
+        );
+        table.dead_letter_topic_of(group) == dead_letters::default_name(group)
+    }
+
+    /// Where dead letters go now. `None` if the default topic is not ready for them.
     fn destination(&self) -> Result<Option<Destination>, ApiError> {
-        let (share, config) = (self.share, self.config());
-        let Some(name) = &config.settings.dead_letter_topic else {
-            return Ok(None);
-        };
-        if *name == share.topic.name {
+        let (share, config, is_default) = (self.share, self.config(), self.has_default_topic());
+        let (metadata, source) = (&share.host.controller.metadata, &share.topic.name);
+        let name = metadata.table().dead_letter_topic_of(&share.group);
+        if name == *source {
             let message = format!("the queue reads its own dead-letter topic `{name}`");
             return Err(ApiError::new(Reason::InvalidConfig, message));
         }
-        self.authorize(&config, AclOperation::Read, &share.topic.name)?;
-        self.authorize(&config, AclOperation::Write, name)?;
-        let table = share.host.controller.metadata.table();
-        let topic = plan::dead_letter_topic(&table, name)?;
+        if !is_default {
+            self.authorize(&config, AclOperation::Read, source)?;
+            self.authorize(&config, AclOperation::Write, &name)?;
+        }
+        let table = metadata.table();
+        if is_default && !plan::has_dead_letter_topic(&table, &share.group, source) {
+            return Ok(None);
+        }
+        let topic = plan::dead_letter_topic(&table, &name)?;
         Ok(Some((
             topic.id,
             share.partition.number % topic.partitions.len().max(1) as i32,
@@ -134,17 +148,20 @@ impl Forwarder<'_> {
         };
         let is_unchanged = |(topic, _): &Destination| planned.is_none_or(|id| id == *topic);
         let mut destination = self.destination()?;
-        // Stale metadata must not drop or duplicate records.
+        // Stale metadata must not duplicate records or create a topic.
         if !destination.as_ref().is_some_and(is_unchanged) {
             self.share.host.controller.confirm(CONFIRM_TIMEOUT).await?;
             destination = self.destination()?;
         }
         let is_copied = match (destination, step) {
             (None, _) => {
-                self.producer = None;
-                self.share
-                    .edit(|inner, _| inner.delivery.drop_dead_letters());
-                return Ok(());
+                let share = self.share;
+                return ensure_dead_letter_topic(
+                    &share.host.controller,
+                    &share.group,
+                    &share.topic.name,
+                )
+                .await;
             }
             (Some(to), DeadLetterStep::Plan(letters)) => return self.plan(to, letters).await,
             (Some(to), DeadLetterStep::Append(batch, letters)) => {

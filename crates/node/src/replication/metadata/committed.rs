@@ -15,6 +15,7 @@ use super::snapshots::Snapshots;
 use super::waiting::PendingRetries;
 use timberline_state::access::AclIndex;
 use timberline_state::metadata::table::Table;
+use timberline_state::topic::config::Defaults;
 
 /// State shared by the metadata backend and frontend.
 pub(crate) struct Committed {
@@ -22,6 +23,8 @@ pub(crate) struct Committed {
     pub(crate) table: RwLock<Table>,
     /// The ACLs from the cluster metadata, indexed for authorization checks.
     pub(crate) acls: ArcSwap<AclIndex>,
+    /// The defaults that apply to topics on this broker.
+    pub(crate) defaults: ArcSwap<Defaults>,
     /// Index of the last entry applied; also the revision that clients see.
     pub(crate) applied: watch::Sender<u64>,
     /// Replicas found on disk that are not (yet) in the cluster metadata. They are left untouched.
@@ -56,6 +59,7 @@ impl Committed {
         Arc::new(Committed {
             table: RwLock::default(),
             acls: ArcSwap::default(),
+            defaults: ArcSwap::default(),
             applied: watch::Sender::new(0),
             quarantined: Mutex::default(),
             snapshots: Mutex::default(),

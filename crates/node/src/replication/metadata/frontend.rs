@@ -34,6 +34,7 @@ use timberline_state::access::AclIndex;
 use timberline_state::metadata::plan::{self, Bounds, PRODUCER_IDS_RESERVED};
 use timberline_state::metadata::role;
 use timberline_state::metadata::table::{INDEX_UNKNOWN, Table};
+use timberline_state::topic::config::Defaults;
 
 /// How often, and at which interval, accepting lost entries waits for an idle controller.
 const ACCEPT_ATTEMPTS: usize = 50;
@@ -138,6 +139,11 @@ impl Frontend {
     /// See [`Committed::mark_possibly_stale`].
     pub(crate) fn mark_possibly_stale(&self, reason: &Arc<str>) {
         self.committed.mark_possibly_stale(Arc::clone(reason));
+    }
+
+    /// The defaults that apply to topics.
+    pub(crate) fn defaults(&self) -> Arc<Defaults> {
+        self.committed.defaults.load_full()
     }
 
     /// The committed ACLs.

@@ -8,7 +8,8 @@ use timberline_state::metadata::plan::{self, ACCESS_LEVEL};
 use timberline_state::metadata::table::Table;
 use uuid::Uuid;
 
-use crate::session::Session;
+use crate::base::config::AccessMode;
+use crate::session::{ANONYMOUS, Session};
 
 /// Raises the feature level before the first user or ACL is stored.
 ///
@@ -31,10 +32,24 @@ async fn enable_feature(
     Ok(())
 }
 
+/// Refuses a rule that would only look like protection.
+fn check_effective(session: &Session, rule: &str, prepares: bool) -> Result<(), ApiError> {
+    if prepares || session.config().access.mode != AccessMode::Off {
+        return Ok(());
+    }
+    let message = format!(
+        "{rule} has no effect, because access.mode is off: everyone may do everything, without a login. Turn access control on, or store it for later with --prepare"
+    );
+    Err(ApiError::invalid("prepare", message))
+}
+
 pub(super) async fn alter_user(
     session: &Session,
     request: v1::AlterUserRequest,
 ) -> Result<v1::AlterUserResponse, ApiError> {
+    if !request.set.is_empty() {
+        check_effective(session, "a password", request.prepare)?;
+    }
     let plan = |table: &_| plan::alter_user(table, &request);
     enable_feature(session, plan).await?;
     let metadata = &session.node.metadata;
@@ -72,6 +87,9 @@ pub(super) async fn alter_acls(
     session: &Session,
     request: v1::AlterAclsRequest,
 ) -> Result<v1::AlterAclsResponse, ApiError> {
+    if !request.add.is_empty() {
+        check_effective(session, "an ACL", request.prepare)?;
+    }
     let plan = |table: &_| plan::alter_acls(table, &request);
     enable_feature(session, plan).await?;
     let metadata = &session.node.metadata;
@@ -94,6 +112,13 @@ pub(super) async fn alter_quota(
     session: &Session,
     request: v1::AlterQuotaRequest,
 ) -> Result<v1::AlterQuotaResponse, ApiError> {
+    let limits_a_login = |quota: &v1::Quota| {
+        let limit = (quota.produce_bytes.or(quota.consume_bytes)).or(quota.request_micros);
+        limit.is_some() && !matches!(quota.user.as_deref(), None | Some("*" | ANONYMOUS))
+    };
+    if request.quota.as_ref().is_some_and(limits_a_login) {
+        check_effective(session, "a user's quota", request.prepare)?;
+    }
     let plan = |table: &_| plan::alter_quota(table, request.quota.as_ref());
     enable_feature(session, plan).await?;
     let metadata = &session.node.metadata;

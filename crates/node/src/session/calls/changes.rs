@@ -154,6 +154,7 @@ audited! {
     v1::DeleteTopicRequest => topic(s, q.topic.as_ref()), dry(q.validate_only);
     v1::AddPartitionsRequest => topic(s, q.topic.as_ref()), format!("total={}{}", q.total, dry(q.validate_only));
     v1::AlterConfigRequest => topic(s, q.topic.as_ref()), settings(&q.changes) + &dry(q.validate_only);
+    v1::AlterTopicDefaultsRequest => "", settings(&q.changes) + &dry(q.validate_only);
     v1::TrimTopicRequest => topic(s, q.topic.as_ref()), list(q.partitions.iter().map(|item| {
         format!("partition={}{}", item.partition, optional("before", item.before_offset))
     })) + &dry(q.validate_only), results;

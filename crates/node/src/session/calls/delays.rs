@@ -38,7 +38,7 @@ fn look_up(session: &Session, name: &str) -> Result<(Arc<Topic>, Option<Arc<Topi
 }
 
 fn config_of(session: &Session, topic: &Topic) -> TopicConfig {
-    TopicConfig::resolve(&topic.config, &session.node.metadata.bounds.defaults)
+    TopicConfig::resolve(&topic.config, &session.node.metadata.defaults())
 }
 
 fn summary(session: &Session, source: &Topic) -> v1::DelayTopic {

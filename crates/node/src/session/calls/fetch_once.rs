@@ -68,8 +68,12 @@ fn fetch_bounds(request: &FetchOnceRequest) -> Result<FetchBounds, ApiError> {
 /// Serves the fetch locally, or forwards it to the leader unless it was already forwarded.
 pub(super) async fn fetch_once(
     session: &Session,
-    request: FetchOnceRequest,
+    mut request: FetchOnceRequest,
 ) -> Result<FetchOnceResponse, ApiError> {
+    // The leader may be of an earlier release, with another default.
+    if request.isolation() == v1::Isolation::Unspecified {
+        request.set_isolation(v1::Isolation::ReadCommitted);
+    }
     session.await_quota(Flow::Consume, "").await;
     let response = fetch(session, request).await?;
     if !session.is_from_peer() {
@@ -124,10 +128,11 @@ async fn fetch_locally(
         any_replica: false,
         include_withheld: request.include_withheld,
         isolation: match request.isolation() {
-            v1::Isolation::ReadCommitted => Isolation::Committed,
-            _ => Isolation::Uncommitted,
+            v1::Isolation::ReadUncommitted => Isolation::Uncommitted,
+            v1::Isolation::ReadCommitted | v1::Isolation::Unspecified => Isolation::Committed,
         },
     };
+    let is_committed = reading.isolation == Isolation::Committed;
     let mut reader = Reader::new(&node.replicas, &topic, request.partition, reading)?;
     let page = read(&node.lifecycle, &mut reader, &bounds)
         .await
@@ -143,6 +148,8 @@ async fn fetch_locally(
         next_offset: page.next_offset,
         high_watermark: ends.high_watermark,
         log_start_offset: ends.log_start,
+        awaits_transaction: is_committed
+            && (ends.stable..ends.high_watermark).contains(&page.next_offset),
     })
 }
 

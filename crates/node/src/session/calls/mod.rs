@@ -5,7 +5,7 @@
 //! - `brokers`, `operations`, `events`, `backup`, `standby`: cluster administration.
 //! - `groups`, `transactions`, `queues`: coordinator calls. `registry`: the schema registry.
 //! - `access`: users, ACLs and quotas. `console`: data for the web console.
-//! - `procedures`: previews, and the setup of queues.
+//! - `procedures`: previews, with their `effects`, and the setup of queues. `defaults`: those of topics.
 //! - `changes`: how the audit trail describes each call.
 
 pub(super) mod access;
@@ -15,8 +15,10 @@ mod browse;
 mod changes;
 mod console;
 mod copy;
+mod defaults;
 pub(super) mod delays;
 pub(super) mod describe;
+mod effects;
 mod events;
 pub(super) mod fetch_once;
 pub(super) mod groups;
@@ -145,6 +147,8 @@ calls! {
     "ListTopics" local Reads Describe Visible, v1::ListTopicsRequest => v1::ListTopicsResponse, topics::list;
     "DescribeTopic" local Reads Describe Named(q.topic.as_ref()), v1::DescribeTopicRequest => v1::DescribeTopicResponse, topics::describe;
     "DescribeConfig" local Reads DescribeConfigs Named(q.topic.as_ref()), v1::DescribeConfigRequest => v1::DescribeConfigResponse, topics::config;
+    "DescribeTopicDefaults" local Reads DescribeConfigs Cluster, v1::DescribeTopicDefaultsRequest => v1::DescribeConfigResponse, defaults::describe;
+    "AlterTopicDefaults" change Audited AlterConfigs Cluster, v1::AlterTopicDefaultsRequest => v1::TopicPreview, defaults::alter;
     // Records.
     "InitProducer" change Ordinary IdempotentWrite Visible, v1::InitProducerRequest => v1::InitProducerResponse, producers::init;
     "ProduceOnce" local Ordinary Write Named(q.topic.as_ref()), v1::ProduceOnceRequest => v1::ProduceOnceResponse, produce_once::produce_once;

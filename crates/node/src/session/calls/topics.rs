@@ -11,7 +11,9 @@ use timberline_proto::v1::{
 use timberline_state::metadata::plan::{self, NewTopic, PERSISTED_GENERATIONS_LEVEL};
 use timberline_state::metadata::role;
 use timberline_state::metadata::table::{Topic, id_bytes};
-use timberline_state::topic::config::{KEYS, Key, inherited, is_compact_policy};
+use timberline_state::topic::config::{
+    CLEANUP_POLICY, Defaults, KEYS, Key, inherited, is_compact_policy,
+};
 use timberline_state::topic::delivery::TARGET;
 use timberline_state::topic::name::is_internal;
 use timberline_storage::OffsetBounds;
@@ -47,7 +49,7 @@ pub(super) async fn create_placed(
 
 async fn create_at(
     session: &Session,
-    request: v1::CreateTopicRequest,
+    mut request: v1::CreateTopicRequest,
     assignments: &[pb::ReplicaAssignment],
 ) -> Result<v1::CreateTopicResponse, ApiError> {
     let node = &session.node;
@@ -59,6 +61,13 @@ async fn create_at(
         .with_field("name"));
     }
     session.allow_delivery(Resource::Topic(&request.name), request.config.get(TARGET))?;
+    // A topic with delays or tiering has its own rules for compaction.
+    let is_special = |key: &String| key.starts_with("delivery.") || key.starts_with("remote.");
+    if let Some(policy) = node.metadata.defaults().values.get(CLEANUP_POLICY)
+        && !request.config.keys().any(is_special)
+    {
+        (request.config.entry(CLEANUP_POLICY.to_owned())).or_insert_with(|| policy.clone());
+    }
     let keeps = needs_retention_level(node, request.config.iter());
     let factor = usize::try_from(request.replication_factor)
         .ok()
@@ -410,13 +419,17 @@ fn partition_states(replicas: &LocalReplicas, handle: &TopicHandle) -> Vec<Parti
 
 fn config_entries(metadata: &Frontend, topic: &Topic) -> Vec<ConfigEntry> {
     let value_of = |key: &Key| (topic.config.get(key.name)).or(inherited(key.name, &topic.config));
-    let is_listed = |key: &&Key| key.shows_default() || value_of(key).is_some();
+    let mut defaults = Defaults::clone(&metadata.defaults());
+    defaults.values.remove(CLEANUP_POLICY);
+    let is_listed = |key: &&Key| {
+        key.shows_default() || value_of(key).is_some() || defaults.values.contains_key(key.name)
+    };
     // During a move, writes need a majority of the old replicas, and later of the new ones.
     let counts = (topic.partitions.iter())
         .map(|partition| partition.target().len().max(partition.replicas.len()));
     let replicas = counts.max().unwrap_or(1);
     let entries = KEYS.iter().filter(is_listed).map(|key| {
-        let default_value = key.reported(&key.default_value(&metadata.bounds.defaults), replicas);
+        let default_value = key.reported(&key.default_value(&defaults), replicas);
         let source = if topic.config.contains_key(key.name) {
             ConfigSource::Topic
         } else {

@@ -1,5 +1,7 @@
 //! Plans broker registration, draining, removal and feature level changes.
 
+use std::collections::BTreeMap;
+
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 use uuid::Uuid;
@@ -7,7 +9,7 @@ use uuid::Uuid;
 use super::active_brokers;
 use crate::metadata::table::{
     Boot, Broker, BrokerState, KafkaAddresses, Operation, OperationKind, Table, id_bytes,
-    operation_to, state_to,
+    operation_to, settings_to, state_to,
 };
 
 /// A broker's registration request.
@@ -27,6 +29,8 @@ pub struct Registration {
     pub boot: Option<Boot>,
     /// Kafka listeners, omitted if some broker does not support the field.
     pub kafka: Option<KafkaAddresses>,
+    /// See `RegisterBroker.settings`.
+    pub settings: BTreeMap<String, String>,
 }
 
 impl Registration {
@@ -40,6 +44,7 @@ impl Registration {
                 && known.http == self.http
                 && known.version == self.version
                 && known.features == self.features
+                && known.settings == self.settings
                 && self.boot.is_none_or(|boot| known.boot == boot)
                 && self
                     .kafka
@@ -107,6 +112,7 @@ pub fn register_broker(
         boot: boot.number,
         boot_id: boot.id,
         kafka: registration.kafka.clone().map(Into::into),
+        settings: settings_to(&registration.settings),
     }))
 }
 

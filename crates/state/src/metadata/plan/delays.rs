@@ -118,15 +118,7 @@ pub(super) fn check_name(table: &Table, name: &str, explicit: &Explicit) -> Resu
     if !delivery.is_used() {
         return Ok(());
     }
-    let gets_dead_letters = table.configured_groups().any(|group| {
-        table
-            .group_config(group)
-            .settings
-            .dead_letter_topic
-            .as_deref()
-            == Some(name)
-    });
-    if gets_dead_letters {
+    if !table.dead_letter_queues_of(name).is_empty() {
         return conflicting(explicit, "receives a queue's dead letters");
     }
     if delivery.target.is_some() && delay_topics_of(table, name).next().is_some() {

@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use super::leader_racks::{self, Ranking};
 use super::placement::Placement;
-use super::table::{Broker, Table, Topic, id_bytes, topic_id};
+use super::table::{Broker, Table, Topic, id_bytes, settings_to, topic_id};
 use crate::topic::config::Explicit;
 use crate::topic::schemas::SchemaSettings;
 use crate::topic::{config, delivery, name, tiering};
@@ -49,6 +49,7 @@ pub use timberline_proto::levels::*;
 
 pub use queues::{
     check_queue_operations_enabled, check_queues_enabled, configure_group, dead_letter_topic,
+    has_dead_letter_topic, mark_native, provide_dead_letter_topic,
 };
 #[cfg(test)]
 pub use recover::SelectedSurvivor;
@@ -72,9 +73,17 @@ const PRODUCER_EPOCH_MAX: i32 = i16::MAX as i32;
 pub struct Bounds {
     pub topic_partitions_max: usize,
     pub partitions_max: usize,
+    /// Those of this broker's file. [`Bounds::effective`] has the cluster's.
     pub defaults: config::Defaults,
     /// Whether this broker has a store for tiered storage.
     pub has_tier: bool,
+}
+
+impl Bounds {
+    /// The defaults that apply to topics.
+    pub fn effective(&self, table: &Table) -> config::Defaults {
+        table.topic_defaults().with_file(&self.defaults)
+    }
 }
 
 /// A topic to create.
@@ -423,7 +432,7 @@ fn check_tiering(
         (true, false) => Some(too_low.as_str()),
         (true, true) => None,
     };
-    tiering::check(before, after, &bounds.defaults, unavailable)
+    tiering::check(before, after, &bounds.effective(table), unavailable)
 }
 
 /// Builds the command that grants the epoch after `epoch` to a producer ID. Returns `None` if no
@@ -572,6 +581,33 @@ pub fn more_partitions(
     }))
 }
 
+fn check_change_count(changes: &[ConfigChange]) -> Result<(), ApiError> {
+    let message = || format!("a request must have 1 to {CONFIG_CHANGES_MAX} changes");
+    let is_valid = (1..=CONFIG_CHANGES_MAX).contains(&changes.len());
+    is_valid.ok_or_else(|| ApiError::invalid("changes", message()))
+}
+
+/// The command that changes the cluster's defaults for topics.
+///
+/// # Errors
+/// `NOT_SUPPORTED` below [`TOPIC_DEFAULTS_LEVEL`], `INVALID_CONFIG`, `INVALID_ARGUMENT`.
+pub fn alter_topic_defaults(
+    table: &Table,
+    changes: &[ConfigChange],
+    bounds: &Bounds,
+) -> Result<Command, ApiError> {
+    check_change_count(changes)?;
+    let after = table.topic_defaults().changed(changes, &bounds.defaults)?;
+    if table.feature_level() < TOPIC_DEFAULTS_LEVEL {
+        let message = format!(
+            "changing the defaults for topics requires feature level {TOPIC_DEFAULTS_LEVEL}; see `timberline cluster level`"
+        );
+        return Err(ApiError::new(Reason::NotSupported, message));
+    }
+    let values = settings_to(&after.set);
+    Ok(Command::SetTopicDefaults(pb::TopicDefaults { values }))
+}
+
 /// The command that changes a topic's configuration.
 ///
 /// # Errors
@@ -583,12 +619,7 @@ pub fn alter_config(
     bounds: &Bounds,
 ) -> Result<Command, ApiError> {
     check_not_internal(topic)?;
-    if changes.is_empty() || changes.len() > CONFIG_CHANGES_MAX {
-        return Err(ApiError::invalid(
-            "changes",
-            format!("a request must have 1 to {CONFIG_CHANGES_MAX} changes"),
-        ));
-    }
+    check_change_count(changes)?;
     let mut set = HashMap::new();
     let mut unset = Vec::new();
     for change in changes {
@@ -619,7 +650,7 @@ pub fn alter_config(
     leader_racks::check_topic(table, &topic.config, &after)?;
     registry::check_topic(table, &after, topic.partitions.len())?;
     delays::check_topic(table, &topic.name, &after, topic.partitions.len())?;
-    delays::check_reduction(&topic.config, &after, &bounds.defaults)?;
+    delays::check_reduction(&topic.config, &after, &bounds.effective(table))?;
     if after.contains_key(delivery::RESTORED) && !delivery::is_paused(&after) {
         unset.push(delivery::RESTORED.to_owned());
     }

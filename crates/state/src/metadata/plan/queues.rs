@@ -1,15 +1,20 @@
-//! Plans changes to the settings of queues.
+//! Plans changes to the settings of queues, and their default dead-letter topics.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 use timberline_proto::v1::AlterQueueConfigRequest;
+use uuid::Uuid;
 
-use super::{CONFIG_CHANGES_MAX, QUEUE_OPERATIONS_LEVEL, QUEUES_LEVEL};
-use crate::metadata::table::{Table, Topic};
-use crate::queues::settings::{self, DEAD_LETTER_TOPIC};
+use super::{
+    Bounds, CONFIG_CHANGES_MAX, NewTopic, QUEUE_OPERATIONS_LEVEL, QUEUES_LEVEL, create_topic,
+};
+use crate::metadata::table::{Table, Topic, id_bytes};
+use crate::queues::settings::{self, DEAD_LETTER_TOPIC, NATIVE};
 use crate::topic::config::{Defaults, Explicit, TopicConfig};
+use crate::topic::dead_letters;
 use crate::topic::delivery::DeliverySettings;
 use crate::topic::name::is_internal;
 
@@ -53,17 +58,9 @@ pub(super) fn check_dead_letters_kept(
     topic: &Topic,
     after: &Explicit,
 ) -> Result<(), ApiError> {
-    let uses_topic = |group: &str| {
-        table
-            .group_config(group)
-            .settings
-            .dead_letter_topic
-            .as_ref()
-            == Some(&topic.name)
-    };
     if is_compacted(&topic.config)
         || !is_compacted(after)
-        || !table.configured_groups().any(|group| uses_topic(group))
+        || table.dead_letter_queues_of(&topic.name).is_empty()
     {
         return Ok(());
     }
@@ -94,6 +91,86 @@ pub fn dead_letter_topic<'a>(table: &'a Table, name: &str) -> Result<&'a Arc<Top
     Err(ApiError::new(Reason::InvalidConfig, message).with_field(DEAD_LETTER_TOPIC))
 }
 
+/// The topics whose ACLs must protect copies of a topic's records.
+fn sources_of<'a>(table: &'a Table, topic: &'a str) -> Vec<&'a str> {
+    let inherited = table.inherited_acls().get(topic);
+    inherited.map_or_else(
+        || vec![topic],
+        |names| names.iter().map(String::as_str).collect(),
+    )
+}
+
+/// Whether a queue's default dead-letter topic exists, and has the ACLs of `source`.
+pub fn has_dead_letter_topic(table: &Table, group: &str, source: &str) -> bool {
+    let known = table.topic_named(&dead_letters::default_name(group));
+    known.is_some_and(|topic| {
+        let known = dead_letters::sources_of(&topic.config);
+        let mut needed = sources_of(table, source).into_iter();
+        needed.all(|name| known.contains(name))
+    })
+}
+
+/// The command after which [`has_dead_letter_topic`] holds. A new topic keeps its records until an
+/// operator deletes them.
+///
+/// # Errors
+/// Those of [`create_topic`].
+pub fn provide_dead_letter_topic(
+    table: &Table,
+    request: &pb::ProvideDeadLetterTopic,
+    (live, id, now_ms): (&BTreeSet<i32>, Uuid, i64),
+    bounds: &Bounds,
+) -> Result<Command, ApiError> {
+    let name = dead_letters::default_name(&request.group_id);
+    let known = table.topic_named(&name);
+    let mut sources = known.map_or_else(BTreeSet::new, |at| dead_letters::sources_of(&at.config));
+    sources.extend(sources_of(table, &request.source));
+    let hidden = [
+        (dead_letters::QUEUE, request.group_id.clone()),
+        (dead_letters::SOURCES, Vec::from_iter(sources).join(",")),
+    ];
+    let hidden = hidden.map(|(key, value)| (key.to_owned(), value));
+    if let Some(topic) = known {
+        return Ok(Command::AlterTopicConfig(pb::AlterTopicConfig {
+            topic_id: id_bytes(topic.id),
+            set: hidden.into(),
+            ..Default::default()
+        }));
+    }
+    let unlimited = ["retention.ms", "retention.bytes"].map(|key| (key.into(), "-1".into()));
+    let new = NewTopic {
+        name: &name,
+        partitions: 1,
+        replication_factor: 0,
+        config: &unlimited.into(),
+        assignments: &[],
+        live,
+        id,
+        now_ms,
+    };
+    let mut command = create_topic(table, &new, bounds)?;
+    if let Command::CreateTopic(create) = &mut command {
+        create.config.extend(hidden);
+    }
+    Ok(command)
+}
+
+/// The command that sets or removes a queue's [`NATIVE`] mark.
+pub fn mark_native(table: &Table, request: &pb::MarkNativeQueue) -> Command {
+    let before = table.group_config(&request.group_id);
+    let mut values = before.values.clone();
+    match request.is_native {
+        true => values.insert(NATIVE.to_owned(), String::new()),
+        false => values.remove(NATIVE),
+    };
+    Command::SetGroupConfig(pb::GroupConfig {
+        group_id: request.group_id.clone(),
+        values: values.into_iter().collect(),
+        user: before.user.clone(),
+        host: before.host.clone(),
+    })
+}
+
 /// The command that changes a group's settings on behalf of `user` at `host`.
 ///
 /// # Errors
@@ -118,8 +195,8 @@ pub fn configure_group(
             dead_letter_topic(table, name)?;
         }
     }
-    let is_new = before.values.is_empty() && !values.is_empty();
-    if is_new && table.configured_groups().len() >= CONFIGURED_GROUPS_MAX {
+    let is_new = !before.has_settings() && values.len() > before.values.len();
+    if is_new && table.configured_groups().count() >= CONFIGURED_GROUPS_MAX {
         let message = format!("at most {CONFIGURED_GROUPS_MAX} groups can have settings");
         return Err(ApiError::new(Reason::GroupFull, message));
     }

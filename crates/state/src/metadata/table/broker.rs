@@ -12,7 +12,7 @@ use super::{Rejected, id_bytes, topic_id};
 /// Lowest feature level this version can run at.
 pub const FEATURE_LEVEL_MIN: u32 = 1;
 /// Highest feature level this version can run at.
-pub const FEATURE_LEVEL_MAX: u32 = 21;
+pub const FEATURE_LEVEL_MAX: u32 = 22;
 
 /// A registered broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +35,23 @@ pub struct Broker {
     pub boot: Boot,
     /// The addresses of the broker's Kafka listeners.
     pub kafka: KafkaAddresses,
+    /// See `RegisterBroker.settings`.
+    pub settings: BTreeMap<String, String>,
+}
+
+/// Encodes settings in the order of their keys.
+pub fn settings_to(settings: &BTreeMap<String, String>) -> Vec<pb::Setting> {
+    let settings = settings.clone().into_iter();
+    settings
+        .map(|(key, value)| pb::Setting { key, value })
+        .collect()
+}
+
+pub fn settings_from(settings: &[pb::Setting]) -> BTreeMap<String, String> {
+    let settings = settings.iter().cloned();
+    settings
+        .map(|setting| (setting.key, setting.value))
+        .collect()
 }
 
 /// The HOST:PORT advertised on each Kafka listener; empty if absent.
@@ -166,6 +183,7 @@ pub(super) fn broker_from(
             id: register.boot_id,
         },
         kafka: register.kafka.clone().unwrap_or_default().into(),
+        settings: settings_from(&register.settings),
     })
 }
 
@@ -185,6 +203,7 @@ pub(super) fn broker_to(id: i32, broker: &Broker) -> pb::RegisterBroker {
         boot: broker.boot.number,
         boot_id: broker.boot.id,
         kafka: Some(broker.kafka.clone().into()),
+        settings: settings_to(&broker.settings),
     }
 }
 

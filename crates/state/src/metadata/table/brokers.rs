@@ -24,6 +24,7 @@ impl Table {
             return Err(Rejected::DirectoryAbandoned);
         }
         let other_disk = known.is_some_and(|known| known.directory != broker.directory);
+        Arc::make_mut(&mut self.topic_defaults).adopt(|key| broker.settings.get(key));
         self.brokers.insert(id, broker);
         let lost = if other_disk {
             // The broker's tombstoned replicas were lost with the disk.

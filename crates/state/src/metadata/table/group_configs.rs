@@ -1,12 +1,16 @@
-//! The settings of queues.
+//! The settings of queues, and their dead-letter topics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
 use timberline_proto::internal as pb;
 
-use super::Table;
-use crate::queues::settings::QueueSettings;
+use super::{Table, Topic};
+use crate::access::InheritedAcls;
+use crate::queues::settings::{
+    BACKOFF, DEAD_LETTER_TOPIC, Key, NATIVE, NATIVE_BACKOFF_MS, QueueSettings,
+};
+use crate::topic::dead_letters;
 
 /// The settings of one group.
 #[derive(Debug, Default, PartialEq)]
@@ -19,6 +23,27 @@ pub struct GroupConfig {
     pub host: String,
 }
 
+impl GroupConfig {
+    /// See [`NATIVE`].
+    pub fn is_native(&self) -> bool {
+        self.values.contains_key(NATIVE)
+    }
+
+    /// Whether a user has set anything.
+    pub fn has_settings(&self) -> bool {
+        self.values.len() > usize::from(self.is_native())
+    }
+
+    /// The value that applies to this group while the key is not set.
+    pub fn default_of(&self, group: &str, key: &Key) -> String {
+        match key.name {
+            DEAD_LETTER_TOPIC => dead_letters::default_name(group),
+            BACKOFF if self.is_native() => NATIVE_BACKOFF_MS.to_owned(),
+            _ => key.default.to_owned(),
+        }
+    }
+}
+
 impl Table {
     /// A group's settings, which are the defaults if it has none.
     pub fn group_config(&self, group: &str) -> Arc<GroupConfig> {
@@ -27,8 +52,39 @@ impl Table {
     }
 
     /// The groups that have settings.
-    pub fn configured_groups(&self) -> impl ExactSizeIterator<Item = &String> {
-        self.group_configs.keys()
+    pub fn configured_groups(&self) -> impl Iterator<Item = &String> {
+        let all = self.group_configs.iter();
+        all.filter_map(|(group, config)| config.has_settings().then_some(group))
+    }
+
+    /// The name of a queue's dead-letter topic. The default one may not exist yet.
+    pub fn dead_letter_topic_of(&self, group: &str) -> String {
+        let named = self.group_config(group).settings.dead_letter_topic.clone();
+        named.unwrap_or_else(|| dead_letters::default_name(group))
+    }
+
+    /// The queues whose dead letters go to a topic.
+    pub fn dead_letter_queues_of(&self, name: &str) -> BTreeSet<&String> {
+        let topic = self.topic_named(name);
+        let owner = topic.and_then(|topic| topic.config.get(dead_letters::QUEUE));
+        let queues = self.configured_groups().chain(owner);
+        queues
+            .filter(|queue| self.dead_letter_topic_of(queue) == name)
+            .collect()
+    }
+
+    /// The default dead-letter topics, with the topics whose ACLs they have.
+    pub fn inherited_acls(&self) -> &Arc<InheritedAcls> {
+        &self.inherited_acls
+    }
+
+    /// Updates [`Table::inherited_acls`] for a topic that is new or has changed.
+    pub(super) fn index_sources(&mut self, topic: &Topic) {
+        let sources = dead_letters::sources_of(&topic.config);
+        if !sources.is_empty() {
+            let sources = sources.into_iter().map(str::to_owned).collect();
+            Arc::make_mut(&mut self.inherited_acls).insert(topic.name.clone(), sources);
+        }
     }
 
     pub(super) fn set_group_config(&mut self, set: &pb::GroupConfig) {

@@ -35,12 +35,14 @@ use timberline_proto::internal as pb;
 use uuid::Uuid;
 
 use super::epochs::Epochs;
-use crate::access::Access;
+use crate::access::{Access, InheritedAcls};
+use crate::topic::defaults::ClusterDefaults;
 use crate::topic::name;
 
 pub use backup::Catalog;
 pub use broker::{
-    Boot, Broker, BrokerState, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, KafkaAddresses, state_to,
+    Boot, Broker, BrokerState, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, KafkaAddresses, settings_from,
+    settings_to, state_to,
 };
 pub use generation::Generation;
 pub use group_configs::GroupConfig;
@@ -93,6 +95,7 @@ pub struct Table {
     retired_schema_id: i32,
     continuous_balancing: bool,
     leader_racks: Vec<String>,
+    topic_defaults: Arc<ClusterDefaults>,
     role: Arc<pb::ClusterRole>,
     requests: Requests,
     /// Replicas to delete, with their brokers.
@@ -105,6 +108,8 @@ pub struct Table {
     /// Empty until the store has an identity.
     store_id: String,
     group_configs: Arc<BTreeMap<String, Arc<GroupConfig>>>,
+    /// Derived from the topics' settings.
+    inherited_acls: Arc<InheritedAcls>,
 }
 
 /// The change made by a command.
@@ -276,6 +281,10 @@ impl Table {
     /// The racks that should lead the topics that list none, in order of preference.
     pub fn leader_racks(&self) -> &[String] {
         &self.leader_racks
+    }
+
+    pub fn topic_defaults(&self) -> &Arc<ClusterDefaults> {
+        &self.topic_defaults
     }
 
     /// Whether this cluster is a primary or a standby. See [`super::role`].
@@ -460,6 +469,10 @@ impl Table {
             }
             Command::SetLeaderRacks(set) => {
                 self.leader_racks.clone_from(&set.racks);
+                nothing
+            }
+            Command::SetTopicDefaults(set) => {
+                Arc::make_mut(&mut self.topic_defaults).set = settings_from(&set.values);
                 nothing
             }
             Command::SetRole(role) => {

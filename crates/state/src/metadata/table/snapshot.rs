@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use timberline_proto::internal as pb;
 
-use super::broker::{broker_from, broker_to, state_from};
+use super::broker::{broker_from, broker_to, settings_from, settings_to, state_from};
 use super::operation::{operation_from, operation_to};
 use super::topic::{partition_from, topic_to};
 use super::{Catalog, Cluster, Generation, Rejected, Table, Topic, id_bytes, topic_id};
 use crate::access::{Acl, quota_to_proto};
 use crate::metadata::epochs::Epochs;
+use crate::topic::defaults::ClusterDefaults;
 
 impl Table {
     /// Encodes the complete cluster metadata as one snapshot command.
@@ -68,6 +69,8 @@ impl Table {
             leader_racks: self.leader_racks.clone(),
             role: (self.role.revision > 0).then(|| (*self.role).clone()),
             producer_id_offset: 0,
+            adopted_defaults: settings_to(&self.topic_defaults.adopted),
+            topic_defaults: settings_to(&self.topic_defaults.set),
         }
     }
 
@@ -97,6 +100,10 @@ impl Table {
             continuous_balancing: snapshot.continuous_balancing,
             leader_racks: snapshot.leader_racks.clone(),
             role: Arc::new(snapshot.role.clone().unwrap_or_default()),
+            topic_defaults: Arc::new(ClusterDefaults {
+                adopted: settings_from(&snapshot.adopted_defaults),
+                set: settings_from(&snapshot.topic_defaults),
+            }),
             ..Table::default()
         };
         for grant in &snapshot.epochs {

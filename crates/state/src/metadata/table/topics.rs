@@ -35,6 +35,7 @@ impl Table {
     /// Inserts a validated topic.
     pub(super) fn insert(&mut self, topic: Topic) -> Arc<Topic> {
         let topic = Arc::new(topic);
+        self.index_sources(&topic);
         self.partitions += topic.partitions.len();
         self.names.insert(topic.name.clone(), topic.id);
         self.collisions
@@ -90,6 +91,9 @@ impl Table {
         let id = topic_id(id).ok_or(Rejected::Malformed("topic id"))?;
         let topic = self.topics.remove(&id).ok_or(Rejected::UnknownTopic)?;
         self.names.remove(&topic.name);
+        if self.inherited_acls.contains_key(&topic.name) {
+            Arc::make_mut(&mut self.inherited_acls).remove(&topic.name);
+        }
         self.collisions.remove(&name::collision_key(&topic.name));
         self.partitions -= topic.partitions.len();
         let replicas = topic.partitions.iter().flat_map(Partition::all);
@@ -150,6 +154,8 @@ impl Table {
         for key in &alter.unset {
             changed.config.remove(key);
         }
-        Ok(Arc::clone(topic))
+        let topic = Arc::clone(topic);
+        self.index_sources(&topic);
+        Ok(topic)
     }
 }

@@ -38,6 +38,40 @@ fn command(request: &str, command: Command) -> pb::MetadataCommand {
     }
 }
 
+/// Applies each line of a fixture, checks that the table survives an image, and describes it.
+fn replay<T>(fixture: &str, describe: impl Fn(&Table) -> T) -> Vec<T> {
+    let (mut table, mut seen) = (Table::default(), Vec::new());
+    for (index, line) in (1..).zip(fixture.lines().skip(1)) {
+        let digits = (0..line.len()).step_by(2).map(|at| &line[at..at + 2]);
+        let bytes = Vec::from_iter(digits.map(|at| u8::from_str_radix(at, 16).unwrap()));
+        (table.apply(index, &prost::Message::decode(bytes.as_slice()).unwrap())).unwrap();
+        seen.push(describe(&table));
+        let (mut copy, image) = (Table::default(), Command::Image(table.snapshot()));
+        copy.apply(index, &command("", image)).unwrap();
+        assert_eq!(copy, table);
+    }
+    seen
+}
+
+#[test]
+fn the_first_format_of_topic_defaults_opens() {
+    let fixture = include_str!("../../../tests/fixtures/defaults-v1/metadata.hex");
+    let seen = replay(fixture, |table| {
+        let values = table
+            .topic_defaults()
+            .with_file(&Defaults::default())
+            .values;
+        let pairs = BTreeSet::from_iter(values.iter().map(|(key, value)| format!("{key}={value}")));
+        Vec::from_iter(pairs).join(" ")
+    });
+    let expected = [
+        "retention.ms=2592000000 segment.ms=60000",
+        "retention.ms=-1 segment.ms=60000",
+        "cleanup.policy=compact retention.ms=86400000",
+    ];
+    assert_eq!(seen, expected);
+}
+
 fn bootstrapped() -> Table {
     let mut table = Table::default();
     for (request, c) in [

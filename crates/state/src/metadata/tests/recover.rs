@@ -310,6 +310,7 @@ fn abandoned_directory_never_rejoins() {
         http: broker.http,
         version: "2".into(),
         features: (1, 2),
+        settings: broker.settings,
         boot: None,
         kafka: None,
     };

@@ -106,24 +106,14 @@ proptest! {
 #[test]
 fn the_first_format_of_leader_racks_and_roles_opens() {
     let fixture = include_str!("../../../tests/fixtures/regions-v1/metadata.hex");
-    let (mut table, mut seen) = (Table::default(), Vec::new());
-    for (index, line) in (1..).zip(fixture.lines().skip(1)) {
-        let digits = (0..line.len()).step_by(2).map(|at| &line[at..at + 2]);
-        let bytes = Vec::from_iter(digits.map(|at| u8::from_str_radix(at, 16).unwrap()));
-        (table.apply(index, &prost::Message::decode(bytes.as_slice()).unwrap())).unwrap();
-        let (racks, offset) = (
-            table.leader_racks().join(","),
-            table.backup().producer_id_offset(),
-        );
-        seen.push((racks, role::state(table.role()).as_str_name(), offset));
-        let (mut copy, image) = (Table::default(), Command::Image(table.snapshot()));
-        let image = pb::MetadataCommand {
-            command: Some(image),
-            request_id: String::new(),
-        };
-        copy.apply(index, &image).unwrap();
-        assert_eq!(copy, table);
-    }
+    let seen = super::replay(fixture, |table| {
+        let (racks, offset) = (table.leader_racks(), table.backup().producer_id_offset());
+        (
+            racks.join(","),
+            role::state(table.role()).as_str_name(),
+            offset,
+        )
+    });
     let expected = [
         ("a", "ROLE_STATE_FENCED", 0),
         ("b,c", "ROLE_STATE_FENCED", 0),

@@ -259,7 +259,7 @@ impl Coordinator {
             id: TopicId(u128::from_be_bytes([id; 16])),
             name: "t".into(),
             internal: false,
-            is_delay_topic: false,
+            is_hidden: false,
             racks: vec![Box::default(); partitions],
         });
         self.state.topics = Arc::new(topics);

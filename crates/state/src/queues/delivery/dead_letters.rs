@@ -104,14 +104,6 @@ impl Delivery {
         (self.changes).push(0..0, Change::Forwarding(Box::default()), false);
     }
 
-    /// Drops the pending dead letters, because the queue no longer has a dead-letter topic.
-    pub fn drop_dead_letters(&mut self) {
-        self.end_forwarding(false);
-        for (range, _) in self.dead.take(ALL) {
-            self.finish(range, DeliveryState::Dropped, false);
-        }
-    }
-
     /// Checks whether [`Delivery::reopen`] would succeed now.
     ///
     /// # Errors

@@ -517,9 +517,6 @@ impl Delivery {
     }
 
     fn reject(&mut self, range: Range<i64>, attempt: u16, reason: &Arc<str>) {
-        match self.settings.dead_letter_topic {
-            Some(_) => (self.changes).push(range, Change::Dead(attempt, Arc::clone(reason)), true),
-            None => self.finish(range, DeliveryState::Dropped, true),
-        }
+        (self.changes).push(range, Change::Dead(attempt, Arc::clone(reason)), true);
     }
 }

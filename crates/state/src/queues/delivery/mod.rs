@@ -402,8 +402,8 @@ impl Delivery {
             return self.end;
         }
         let finished = self.changes.pending().filter(|(range, change)| {
-            use DeliveryState::{Accepted, Discarded, Dropped};
-            range.end > from && matches!(change, Change::Finished(Accepted | Discarded | Dropped))
+            use DeliveryState::{Accepted, Discarded};
+            range.end > from && matches!(change, Change::Finished(Accepted | Discarded))
         });
         (finished.map(|(range, _)| range.start)).fold(self.end, i64::min)
     }

@@ -134,6 +134,12 @@ impl Queue {
         self.commit();
     }
 
+    /// Rejects records, and copies their dead letters.
+    fn reject(&mut self, worker: WorkerId, offsets: Range<i64>) {
+        self.end(worker, offsets, Outcome::reject(""));
+        self.copy();
+    }
+
     /// Copies the pending dead letters, and returns their offsets.
     fn copy(&mut self) -> Vec<i64> {
         let Some(DeadLetterStep::Plan(letters)) = self.delivery.dead_letter_step() else {
@@ -288,7 +294,7 @@ fn lock_expiry_never_reopens_a_finished_record() {
     queue.advance(LOCK_MS);
     queue.commit();
     assert_eq!(queue.fetch(2, 10), [(0, 1, 2)]);
-    assert_eq!(queue.total(DeliveryState::Dropped), 1);
+    assert_eq!(queue.total(DeliveryState::Dead), 1);
 }
 
 #[test]
@@ -361,7 +367,7 @@ fn redriven_records_follow_the_others_of_their_key_one_at_a_time() {
     queue.log.keys = 1;
     for offset in 0..2 {
         queue.fetch(1, 10);
-        queue.end(1, offset..offset + 1, Outcome::reject(""));
+        queue.reject(1, offset..offset + 1);
     }
     assert_eq!(queue.fetch(1, 10), [(2, 3, 1)]);
     queue
@@ -382,7 +388,7 @@ fn records_are_reopened_together_or_not_at_all() {
     let mut queue = Queue::new(30, &[(UNFINISHED, "5")]);
     for start in (0..30).step_by(5) {
         queue.fetch(1, 5);
-        queue.end(1, start..start + 5, Outcome::reject(""));
+        queue.reject(1, start..start + 5);
     }
     let records: Vec<_> = (0..30).map(|offset| (offset, None)).collect();
     assert_eq!(queue.delivery.reopen(&[(0, None), (0, None)]), Ok(1));
@@ -472,7 +478,7 @@ fn a_single_attempt_is_repeated_alone_after_a_crash_among_others() {
         assert_eq!(queue.fetch(3, 10), [(offset, offset + 1, 1)]);
         queue.end(3, offset..offset + 1, Outcome::Accept);
     }
-    assert_eq!(queue.total(DeliveryState::Dropped), 1);
+    assert_eq!(queue.total(DeliveryState::Dead), 1);
 }
 
 #[test]
@@ -488,7 +494,7 @@ fn a_suspect_record_waits_for_an_idle_worker_and_lets_others_pass() {
     queue.log.bounds.end = 3;
     assert_eq!(queue.fetch(2, 10), [(2, 3, 1)]);
     assert_eq!(queue.fetch(3, 10), [(0, 1, 2)]);
-    assert_eq!(queue.total(DeliveryState::Dropped), 0);
+    assert_eq!(queue.total(DeliveryState::Dead), 0);
 }
 
 #[test]
@@ -498,7 +504,7 @@ fn only_a_second_close_ends_a_final_attempt() {
         assert_eq!(queue.fetch(worker, 1), [(0, 1, attempt)]);
         queue.end(worker, 0..1, Outcome::Leave);
     }
-    assert_eq!(queue.total(DeliveryState::Dropped), 1);
+    assert_eq!(queue.total(DeliveryState::Dead), 1);
 }
 
 #[test]
@@ -547,7 +553,7 @@ fn a_reopened_record_waits_for_a_stored_lock_of_its_key() {
     let mut queue = Queue::new(2, &[("share.ordering", "key")]);
     queue.log.keys = 1;
     queue.fetch(1, 10);
-    queue.end(1, 0..1, Outcome::reject(""));
+    queue.reject(1, 0..1);
     assert_eq!(queue.fetch(1, 10), [(1, 2, 1)]);
     queue.delivery.reopen(&[(0, Some(0))]).unwrap();
     queue.delivery.store_locks(queue.now, |_| true);
@@ -672,7 +678,7 @@ fn a_crash_among_others_does_not_make_the_first_close_count() {
         assert_eq!(queue.fetch(worker, 1), [(0, 1, 1)]);
         queue.part(worker, parting);
     }
-    assert_eq!(queue.total(DeliveryState::Dropped), 1);
+    assert_eq!(queue.total(DeliveryState::Dead), 1);
 }
 
 #[test]

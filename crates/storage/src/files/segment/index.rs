@@ -16,6 +16,9 @@ impl Segment {
         noted: PayloadSummary,
     ) {
         self.age.track_timestamp(noted.max_timestamp);
+        if header.next_offset() > header.base_offset {
+            (self.age).track_batch(header.next_offset(), header.append_time_ms);
+        }
         match self.index.lock().as_mut().map(Arc::make_mut) {
             Some(index) => index.push(header.index, header.base_offset, pos, chain, noted),
             None => self.partial_index.lock().add(header, pos),

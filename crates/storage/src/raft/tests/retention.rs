@@ -100,11 +100,11 @@ fn follower_also_rolls_when_all_records_are_trimmed() {
 }
 
 #[test]
-fn age_uses_record_timestamps_capped_at_append_time() {
+fn age_counts_from_the_append_whatever_the_timestamp() {
     // Record timestamp, append time and expected expiry.
     let cases = [
         ("written now", DAY, DAY, 2 * DAY),
-        ("filled in afterwards", DAY, 9 * DAY, 9 * DAY + HOUR),
+        ("filled in afterwards", DAY, 9 * DAY, 10 * DAY),
         ("a producer years ahead", 9_000 * DAY, DAY, 2 * DAY),
         ("no timestamp", -1, 9 * DAY, 10 * DAY),
     ];
@@ -162,7 +162,10 @@ fn check_age_after_restart(timestamp: i64, kept_until: i64) {
     drop((log, opened));
     let opened = open(&disk);
     let log = opened.logs[0].clone();
-    log.set_config(retention_config(DAY));
+    // The records are a mirror's copies.
+    let mut config = retention_config(DAY);
+    config.inherited.timestamps_until_ms = 10 * DAY;
+    log.set_config(config);
     log.commit_to(log.last_index());
     let ages = Ages::at(9 * DAY + HOUR + 1);
     assert_eq!(log.retention_target(&ages), None, "not known yet");

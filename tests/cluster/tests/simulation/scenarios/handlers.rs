@@ -368,6 +368,10 @@ async fn reading_to_the_end_omits_later_records_and_reports_an_outage() {
             0,
         ),
     ];
+    assert_eq!(
+        [readers[0].0.held_back(), readers[1].0.held_back()],
+        [&[1][..], &[]]
+    );
     open.send(record(0)).await.unwrap();
     open.commit().await.unwrap();
     for (reader, expected) in readers {
@@ -395,5 +399,5 @@ async fn reading_to_the_end_omits_later_records_and_reports_an_outage() {
     while reader.recv().await.unwrap().is_some() {
         count += 1;
     }
-    assert_eq!(count, 23);
+    assert_eq!(count, 22);
 }

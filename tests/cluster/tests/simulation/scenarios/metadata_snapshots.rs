@@ -48,6 +48,7 @@ async fn churn(cluster: &Cluster) {
             let request = AlterAclsRequest {
                 add,
                 remove,
+                prepare: true,
                 ..Default::default()
             };
             access.alter_acls(request).await.ok()?;

@@ -48,7 +48,7 @@ async fn changes_that_affect_a_queue_or_its_records_have_warnings() {
     let cluster = Cluster::start(3).await;
     let (admin, mut queue) = (connect(&cluster).await.admin(), NewQueue::default());
     let created = admin.create_queue("q", queue.clone()).await.unwrap();
-    assert!(created.was_missing && created.warnings[0].contains("drops records"));
+    assert!(created.was_missing && created.warnings.is_empty());
     queue.settings.dead_letter_topic = Some("dead".to_owned());
     queue.settings.changes = vec![ConfigChange::set("share.ordering", "key")];
     let repeated = admin.create_queue("q", queue).await.unwrap();
@@ -66,7 +66,7 @@ async fn changes_that_affect_a_queue_or_its_records_have_warnings() {
         (
             "q",
             TopicChange::Configure(&shorter),
-            Some("can delete existing records"),
+            Some("deletes records that are older than 1s"),
         ),
         ("q", TopicChange::Configure(&unchanged), None),
         (

@@ -7,6 +7,7 @@ use timberline_test_cluster::*;
 /// A cluster of `count` brokers with a topic, all of which list the first `seeds` as seeds.
 async fn grown(seeds: i32, count: i32) -> Cluster {
     let mut cluster = Cluster::start(seeds).await;
+    cluster.at_mut(1).config.cluster.bootstrap_alone = false;
     for id in seeds + 1..=count {
         let member = Member::new(id, &rack(id), &free_peer(), &cluster.seeds);
         cluster.members.insert(id, member);
@@ -61,4 +62,34 @@ async fn changed_seeds_protect_a_broker_that_starts_while_the_others_are_down() 
     tokio::try_join!(first.start(), later).unwrap();
     assert_eq!(cluster.at(1).cluster_id(), id);
     cluster.in_sync("t", 3).await;
+}
+
+#[apply(scenario!)]
+async fn an_only_seed_with_a_new_disk_waits_while_the_others_are_down() {
+    let mut cluster = grown(1, 3).await;
+    let id = cluster.at(1).cluster_id();
+    for broker in 1..=3 {
+        cluster.at_mut(broker).crash(true).await;
+    }
+    cluster.at_mut(1).lose_disk();
+    let [first, others @ ..] = &mut Vec::from_iter(cluster.members.values_mut())[..] else {
+        unreachable!()
+    };
+    let later = async {
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        futures::future::try_join_all(others.iter_mut().map(|member| member.start())).await
+    };
+    tokio::try_join!(first.start(), later).unwrap();
+    assert_eq!(cluster.at(1).cluster_id(), id);
+    cluster.in_sync("t", 3).await;
+}
+
+#[apply(scenario!)]
+async fn an_only_seed_creates_a_cluster_once_another_new_broker_calls() {
+    let mut cluster = Cluster::of(1);
+    cluster.at_mut(1).config.cluster.bootstrap_alone = false;
+    let second = Member::new(2, &rack(2), &free_peer(), &cluster.seeds);
+    cluster.members.insert(2, second);
+    cluster.start_all().await;
+    assert_eq!(cluster.at(1).cluster_id(), cluster.at(2).cluster_id());
 }

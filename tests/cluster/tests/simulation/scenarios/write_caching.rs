@@ -108,16 +108,19 @@ async fn only_plain_writes_to_a_cached_topic_are_acknowledged_before_the_sync() 
         .await
         .unwrap();
     let transaction = producer.transaction().await.unwrap();
-    // The first write waits for the coordinator anyway.
-    for _ in 0..2 {
-        let began = elapsed();
-        transaction
-            .send(ProducerRecord::value("cached", "v"))
-            .await
-            .unwrap();
+    let send = async || {
+        let record = ProducerRecord::value("cached", "v");
+        transaction.send(record).await.unwrap();
         transaction.flush().await.unwrap();
-        assert!(elapsed() - began >= SYNC / 2);
+    };
+    // The first write waits for the coordinator anyway.
+    send().await;
+    // A sync takes a random time of up to `SYNC`.
+    let began = elapsed();
+    for _ in 0..20 {
+        send().await;
     }
+    assert!(elapsed() - began >= 20 * SYNC / 4);
 }
 
 #[apply(scenario!)]

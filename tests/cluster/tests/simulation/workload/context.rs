@@ -35,6 +35,9 @@ pub(super) enum Feature {
     Kafka,
     KafkaTransactions,
     WriteCaching,
+    Defaults,
+    /// The brokers and the topics have no tuning at all.
+    Untuned,
     Overload,
     Crashes,
     LostDisk,
@@ -64,6 +67,7 @@ impl Feature {
             Kafka,
             KafkaTransactions,
             WriteCaching,
+            Defaults,
         ];
         let faults = [
             Overload,
@@ -85,6 +89,19 @@ impl Feature {
             Ok(names) => names.split(',').map(by_name).collect(),
             Err(_) => product.into_iter().filter(|_| rand::random()).collect(),
         };
+        if chosen.contains(&Defaults) && rand::random_ratio(1, 4) {
+            // The others need a store, or timers that fire within a run.
+            let untuned = [
+                Transactions,
+                Groups,
+                Handlers,
+                Kafka,
+                KafkaTransactions,
+                Defaults,
+            ];
+            chosen.retain(|feature| untuned.contains(feature));
+            chosen.push(Untuned);
+        }
         chosen.extend(faults.into_iter().filter(|_| rand::random()));
         // On a fast disk, hardly a crash finds acknowledged records that are not yet synced.
         if chosen.contains(&WriteCaching) && rand::random() {
@@ -193,14 +210,23 @@ impl Context {
 
     /// Creates a topic with short segments. With tiering, closed segments are evicted at once.
     pub(super) async fn create(&self, name: &str, partitions: i32, settings: &[(&str, &str)]) {
-        let mut topic = NewTopic::new(name, partitions)
-            .replication_factor(self.replicas as i32)
-            .config("segment.ms", "3000");
-        if self.has(Feature::Tiering) {
-            topic = topic
-                .config("remote.storage.enable", "true")
-                .config("local.retention.bytes", "0");
+        let mut all = Vec::new();
+        if !self.has(Feature::Untuned) {
+            all.push(("segment.ms", "3000"));
         }
+        if self.has(Feature::Tiering) {
+            all.extend([
+                ("remote.storage.enable", "true"),
+                ("local.retention.bytes", "0"),
+            ]);
+        }
+        all.extend(settings);
+        self.create_with(name, partitions, &all).await;
+    }
+
+    /// Creates a topic that has only these settings.
+    pub(super) async fn create_with(&self, name: &str, partitions: i32, settings: &[(&str, &str)]) {
+        let topic = NewTopic::new(name, partitions).replication_factor(self.replicas as i32);
         let topic = settings
             .iter()
             .fold(topic, |topic, (key, value)| topic.config(*key, *value));

@@ -6,6 +6,7 @@
 mod caching;
 mod compaction;
 mod context;
+mod defaults;
 mod delays;
 mod events;
 mod faults;
@@ -31,8 +32,9 @@ use tokio::task::spawn_local;
 
 use self::context::{Context, Feature, pick};
 
-/// Configures a cluster with its own store, and with timers that fire several times during a run.
-fn cluster(brokers: i32, has_backup: bool) -> Cluster {
+/// Configures a cluster with its own store, and with timers that fire several times during a run, unless
+/// it is to be untuned.
+fn cluster(brokers: i32, features: &[Feature]) -> Cluster {
     let (mut cluster, files) = (Cluster::of(brokers), crate::run::directory().keep());
     std::fs::create_dir(files.join("store")).unwrap();
     for member in cluster.members.values_mut() {
@@ -42,17 +44,23 @@ fn cluster(brokers: i32, has_backup: bool) -> Cluster {
         std::fs::create_dir(&config.storage.data_dir).unwrap();
         config.listen.grpc.set_port(7071);
         config.listen.kafka = Maybe(Some((config.listen.grpc.ip(), kafka::PORT).into()));
+        config.cluster.election_timeout = BrokerConfig::default().cluster.election_timeout;
+        if features.contains(&Feature::Untuned) {
+            continue;
+        }
+        if features.contains(&Feature::Defaults) && member.id == 2 {
+            config.log.retention_time = Maybe(Some(Span(1_000)));
+        }
         // The smallest size is below the range of the setting, so that a light load fills the journal.
         config.storage.journal_bytes = ByteSize(pick(&[256 << 10, 1 << 20, 2 << 20, 2 << 20]));
         config.storage.direct_sync_bytes = ByteSize(pick(&[4 << 10, 32 << 10, 256 << 10]));
         config.broker.shards = rand::random_range(1..=2);
-        config.cluster.election_timeout = BrokerConfig::default().cluster.election_timeout;
         config.log.metadata_image_commands = pick(&[16, 20_000]);
         config.log.housekeeping_interval = Span(500);
         config.tier.url = files.join("store").display().to_string();
         config.tier.timeout = Span(2_000);
         config.tier.delete_delay = Span(5_000);
-        config.backup.enable = has_backup;
+        config.backup.enable = features.contains(&Feature::Restores);
         config.backup.interval = Span(5_000);
     }
     cluster
@@ -63,7 +71,7 @@ pub(crate) async fn run() {
     features.retain(|feature| *feature != Feature::LostDisk || replicas > 1);
     tracing::info!(?features, replicas, "starting the workload");
     let brokers = replicas.max(3) as i32 + i32::from(features.contains(&Feature::Moves));
-    let mut cluster = cluster(brokers, features.contains(&Feature::Restores));
+    let mut cluster = cluster(brokers, &features);
     if features.contains(&Feature::Overload) {
         // Below the range of the setting, so that small batches reach the limit.
         for member in cluster.members.values_mut() {
@@ -88,6 +96,7 @@ pub(crate) async fn run() {
         (Feature::Compaction, compaction::run(context).boxed_local()),
         (Feature::Retention, retention::run(context).boxed_local()),
         (Feature::Queues, queues::run(context).boxed_local()),
+        (Feature::Defaults, defaults::run(context).boxed_local()),
         (Feature::Delays, delays::run(context).boxed_local()),
         (Feature::Restores, restores::run(context).boxed_local()),
         (Feature::WriteCaching, caching::run(context).boxed_local()),

@@ -83,7 +83,7 @@ async fn restore_topic(context: &Context, (point, window): &Taken) {
 }
 
 async fn restore_cluster(context: &Context, (point, window): &Taken) {
-    let mut cluster = super::cluster(1, true);
+    let mut cluster = super::cluster(1, &[Feature::Restores]);
     cluster.start_all().await;
     let target = Context::new(&cluster, Vec::new(), 1).await;
     let mut request = ClusterRestore::new(&context.store);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use timberline_consensus::{ConfigEntry, Member};
-use timberline_storage::{LogConfig, RaftLog, ReplicaId, ReplicaSpec};
+use timberline_storage::{Inherited, LogConfig, RaftLog, ReplicaId, ReplicaSpec};
 use uuid::Uuid;
 
 use super::Backend;
@@ -120,7 +120,7 @@ impl Backend {
     }
 
     fn config_of(&self, topic: &Topic) -> TopicConfig {
-        let mut config = TopicConfig::resolve(&topic.config, &self.defaults);
+        let mut config = TopicConfig::resolve(&topic.config, &self.committed.defaults.load());
         if self.committed.lacks_entries.load(Ordering::Relaxed) {
             (config.retention_ms, config.retention_bytes) = (None, None);
             config.compaction = None;
@@ -148,7 +148,10 @@ impl Backend {
             retention_bytes: config.retention_bytes,
             superseded_below: restored.map_or(0, |restored| restored.end),
             retention_ms: config.retention_ms,
-            retention_min_ms: config.retention_min_ms(),
+            inherited: Inherited {
+                timestamps_until_ms: config.timestamps_until_ms,
+                appended_by: appended_in_source(topic, number),
+            },
             is_delayed: config.delivery.delay_ms > 0,
             producer_expiry_ms: self.producer_expiry_ms,
             makes_space: false,
@@ -382,6 +385,18 @@ impl Backend {
             self.delete_when_released(partition.replica);
         }
     }
+}
+
+/// See [`Inherited::appended_by`].
+fn appended_in_source(topic: &Topic, number: i32) -> Vec<(i64, i64)> {
+    let restore = topic.restore.as_deref();
+    let Some((point, restored)) =
+        restore.and_then(|at| at.point.zip(at.partitions.get(number as usize)))
+    else {
+        return Vec::new();
+    };
+    let marks = restored.ages.iter().map(|at| (at.end, at.appended_ms));
+    marks.chain([(restored.end, point.time_ms)]).collect()
 }
 
 fn restored(topic: &Topic, number: i32) -> Option<Box<Restored>> {

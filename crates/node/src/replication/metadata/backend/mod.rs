@@ -17,7 +17,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use prost::Message;
 use timberline_consensus::{NodeId, Timing};
-use timberline_proto::internal as pb;
+use timberline_proto::internal::{self as pb, metadata_command::Command};
 use timberline_storage::{EntryKind, EntryRef, RaftLog, ReplicaId, Store};
 
 use self::injected::Bug;
@@ -73,6 +73,7 @@ pub(crate) struct Backend {
     /// Whether the cluster has, or may have, other brokers.
     pub(crate) has_peers: bool,
     pub(crate) timing: Timing,
+    /// Those of this broker's file.
     pub(crate) defaults: Defaults,
     pub(crate) producer_expiry_ms: u64,
     /// Index of the next entry to apply.
@@ -110,6 +111,7 @@ impl Backend {
     /// deleted. If damage makes the rest of the log unreadable, that part is fetched from other
     /// brokers.
     pub(crate) fn recover(&mut self, found: Vec<Arc<RaftLog>>) -> Result<(), Error> {
+        self.update_defaults();
         if self.is_only_member() {
             // The only voter is a majority, so every recovered entry is committed.
             self.log.commit_to(self.log.last_index());
@@ -191,7 +193,7 @@ impl Backend {
         snapshot.lacks_entries = Some(self.committed.lacks_entries.load(Ordering::Relaxed));
         trust(&self.log);
         let command = pb::MetadataCommand {
-            command: Some(pb::metadata_command::Command::Image(snapshot)),
+            command: Some(Command::Image(snapshot)),
             request_id: String::new(),
         };
         let term = self.log.hard_state().term.max(self.log.last_term()).max(1);
@@ -340,15 +342,19 @@ impl Backend {
     }
 
     pub(super) fn publish(&self) {
-        let access = {
+        let (access, inherited) = {
             let table = self.committed.table.read();
             self.topology.set_brokers(table.brokers());
             self.topology.role.store(Arc::clone(table.role()));
-            Arc::clone(table.access())
+            (
+                Arc::clone(table.access()),
+                Arc::clone(table.inherited_acls()),
+            )
         };
-        let rights = &self.committed.acls;
-        if !Arc::ptr_eq(rights.load().access(), &access) {
-            rights.store(Arc::new(AclIndex::of(&access)));
+        let known = self.committed.acls.load();
+        if !Arc::ptr_eq(known.access(), &access) || !Arc::ptr_eq(known.inherited(), &inherited) {
+            let index = AclIndex::of(&access).inheriting(&inherited);
+            self.committed.acls.store(Arc::new(index));
         }
         self.committed.applied.send_replace(self.next_index - 1);
     }
@@ -411,12 +417,21 @@ impl Backend {
         Ok(self.log.replay_readable(first, |_| Ok(()))?)
     }
 
+    /// Applies a change of the cluster's defaults to all topics.
+    fn update_defaults(&self) {
+        let defaults = (self.committed.table.read().topic_defaults()).with_file(&self.defaults);
+        if **self.committed.defaults.load() != defaults {
+            self.committed.defaults.store(Arc::new(defaults));
+            self.topics().iter().for_each(|topic| self.configure(topic));
+        }
+    }
+
     /// Applies one command. A command that is invalid in the current state has no effect.
     fn apply(&self, index: u64, payload: Bytes) -> Result<Option<Effect>, Error> {
         let bytes = payload.len();
         let command = pb::MetadataCommand::decode(payload)
             .map_err(|error| Error::Metadata(format!("entry {index}: {error}")))?;
-        if let Some(pb::metadata_command::Command::Image(snapshot)) = &command.command {
+        if let Some(Command::Image(snapshot)) = &command.command {
             let lacks = match snapshot.lacks_entries {
                 Some(lacks) => lacks,
                 // Snapshots from older versions lack this flag, so any damage to the log counts as
@@ -433,6 +448,11 @@ impl Backend {
             }
         }
         let applied = self.committed.table.write().apply(index, &command);
+        if let Some(Command::RegisterBroker(_) | Command::SetTopicDefaults(_) | Command::Image(_)) =
+            &command.command
+        {
+            self.update_defaults();
+        }
         let is_snapshot = applied == Ok(Effect::Replaced);
         self.committed
             .snapshots

@@ -153,7 +153,6 @@ async fn unfinished_record(
 
 /// A note if the queue's dead letters return to it.
 async fn dead_letter_loop(session: &Session, group: &str) -> Option<String> {
-    session.queue_settings(group).dead_letter_topic.as_ref()?;
     let listed = tokio::time::timeout(ACTIVITY_TIMEOUT, session.call(ListQueuesRequest {})).await;
     let mut queues = listed.ok()?.ok()?.queues.into_iter();
     let names = queues

@@ -140,6 +140,8 @@ pub(in crate::session::calls) async fn resolve_reset(
                     let number = partition as i32;
                     let query = PositionQuery {
                         time_ms,
+                        // Also reports the oldest open transaction.
+                        age_of: matches!(to, To::Latest(_)).then_some(i64::MAX),
                         ..position_query(topic, number)
                     };
                     requested.push((results.len(), to, query));
@@ -207,7 +209,11 @@ fn target_offset(to: &To, position: &Position, before: Option<i64>) -> Result<i6
     let (low, high) = (position.log_start, position.end);
     match to {
         To::Earliest(_) => Ok(low),
-        To::Latest(_) => Ok(high),
+        // A position inside a transaction would deliver a part of it.
+        To::Latest(_) => {
+            Ok((position.open_transaction.as_ref())
+                .map_or(high, |open| open.offset.clamp(low, high)))
+        }
         To::TimestampMs(_) => Ok(position.at_time.unwrap_or(high)),
         To::Offset(offset) if (low..=high).contains(offset) => Ok(*offset),
         To::Offset(offset) => Err(ApiError::new(

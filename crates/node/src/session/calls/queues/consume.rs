@@ -126,6 +126,7 @@ async fn receive_at(
             offset: receipt.offset,
             // The job is already locked, even if the topic's delay has grown since.
             include_withheld: true,
+            isolation: timberline_proto::v1::Isolation::ReadUncommitted.into(),
             ..FetchOnceRequest::default()
         };
         let record = session
@@ -304,29 +305,23 @@ async fn acknowledge_locally(
     let (outcomes, commit) = share.change(|delivery, now| {
         let apply = |(index, receipt, outcome): &Item| {
             if refusals.contains_key(index) {
-                return Ok(false);
+                return Ok(());
             }
             let one = [(receipt.offset..receipt.offset + 1, outcome.clone())];
-            delivery.acknowledge(now, Holder::Token(receipt.token), &one)?;
-            // Otherwise a failed record remains unfinished until its retry or its copy.
-            let has_failed = matches!(
-                outcome,
-                Outcome::Release(_) | Outcome::Fail(..) | Outcome::Reject(_)
-            );
-            Ok(has_failed && !delivery.has_unfinished(receipt.offset..receipt.offset + 1))
+            delivery.acknowledge(now, Holder::Token(receipt.token), &one)
         };
         items.iter().map(apply).collect::<Vec<_>>()
     })?;
     let committed = commit.wait().await;
-    let result = |(outcome, (index, ..)): (Result<bool, NotHeld>, &Item)| {
-        let depends_on_commit = matches!(outcome, Ok(_) | Err(NotHeld::Finished(_)));
+    let result = |(outcome, (index, ..)): (Result<(), NotHeld>, &Item)| {
+        let depends_on_commit = matches!(outcome, Ok(()) | Err(NotHeld::Finished(_)));
         let error = committed.clone().err().filter(|_| depends_on_commit);
         let error = refusals
             .remove(index)
             .or(error)
             .or_else(|| outcome.err().map(not_held));
         AcknowledgeResult {
-            is_dropped: outcome.ok().filter(|_| error.is_none()),
+            is_dropped: error.is_none().then_some(false),
             error: error.map(|error| error.to_item()),
         }
     };

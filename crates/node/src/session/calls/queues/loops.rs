@@ -8,13 +8,9 @@ use timberline_proto::v1::QueueSummary;
 const VISITED_MAX: usize = 100;
 
 /// Sets each queue's `dead_letter_loop`. `targets` has their dead-letter topics.
-pub(super) fn mark_loops(queues: &mut [QueueSummary], targets: &[Option<String>]) {
+pub(super) fn mark_loops(queues: &mut [QueueSummary], targets: &[String]) {
     let mut readers = HashMap::<&str, Vec<usize>>::new();
-    for (index, queue) in queues
-        .iter()
-        .enumerate()
-        .filter(|(index, _)| targets[*index].is_some())
-    {
+    for (index, queue) in queues.iter().enumerate() {
         for topic in &queue.topics {
             readers.entry(topic).or_default().push(index);
         }
@@ -22,7 +18,7 @@ pub(super) fn mark_loops(queues: &mut [QueueSummary], targets: &[Option<String>]
     let find = |start: usize| {
         let (mut paths, mut visited) = (VecDeque::from([vec![start]]), HashSet::new());
         while let Some(path) = paths.pop_front() {
-            let target = path.last().and_then(|last| targets[*last].as_deref());
+            let target = path.last().map(|last| targets[*last].as_str());
             let next = target.and_then(|topic| readers.get(topic));
             for &reader in next.into_iter().flatten().take(VISITED_MAX) {
                 if reader == start {
@@ -60,10 +56,7 @@ mod tests {
             topics: vec![name.to_owned()],
             ..QueueSummary::default()
         });
-        mark_loops(
-            &mut queues,
-            &edges.map(|(_, target)| Some(target.to_owned())),
-        );
+        mark_loops(&mut queues, &edges.map(|(_, target)| target.to_owned()));
         let loops = queues.map(|queue| queue.dead_letter_loop.concat());
         assert_eq!(loops, ["abc", "bca", "cab", "", "e", ""]);
     }

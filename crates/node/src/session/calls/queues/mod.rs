@@ -22,8 +22,10 @@ use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{id_bytes, topic_id};
 use timberline_state::queues::settings::{DEAD_LETTER_TOPIC, KEYS};
 use timberline_state::queues::{PARTITIONS, TOPIC};
+use timberline_state::topic::dead_letters::default_name;
 
 use super::groups::{calls::check_count, convert, lag};
+use crate::queues::defaults::set_native;
 use crate::queues::monitor::{add_dead_letters, add_lag, add_names};
 use crate::session::confirm::is_known;
 use crate::session::{Operation, Resource, Session};
@@ -43,16 +45,6 @@ pub(in crate::session) fn named(name: &str) -> TopicRef {
     TopicRef {
         r#ref: Some(topic_ref::Ref::Name(name.to_owned())),
     }
-}
-
-/// # Errors
-/// `INVALID_CONFIG` if the queue has none.
-fn dead_letter_topic(session: &Session, group: &str) -> Result<String, ApiError> {
-    let name = session.queue_settings(group).dead_letter_topic.clone();
-    name.ok_or_else(|| {
-        let message = format!("the queue has no dead-letter topic; see {DEAD_LETTER_TOPIC}");
-        ApiError::new(Reason::InvalidConfig, message)
-    })
 }
 
 /// The response to a Kafka client's heartbeat.
@@ -101,7 +93,7 @@ impl Session {
     }
 
     fn check_not_dead_letter_topic(&self, group: &str, topic: &str) -> Result<(), ApiError> {
-        match self.queue_settings(group).dead_letter_topic.as_deref() == Some(topic) {
+        match self.node.metadata.table().dead_letter_topic_of(group) == topic {
             true => Err(ApiError::invalid(
                 "topic",
                 "a queue cannot read its own dead-letter topic",
@@ -129,6 +121,7 @@ impl Session {
         let reply = self
             .creating_queue(group, (!has_start).then_some(Kind::Describe(false)))
             .await?;
+        set_native(&self.node.controller, group, true).await?;
         if let Some(queue) = reply.description {
             Box::pin(self.start_available(&queue, topics)).await;
         }
@@ -249,9 +242,13 @@ impl Session {
         let mut targets = Vec::new();
         for queue in &mut response.queues {
             queue.topics.retain(|topic| self.may_describe_topic(topic));
-            let settings = self.queue_settings(&queue.group_id);
-            queue.is_ordered = settings.is_ordered;
-            targets.push(settings.dead_letter_topic.clone());
+            queue.is_ordered = self.queue_settings(&queue.group_id).is_ordered;
+            targets.push(
+                self.node
+                    .metadata
+                    .table()
+                    .dead_letter_topic_of(&queue.group_id),
+            );
         }
         loops::mark_loops(&mut response.queues, &targets);
         response
@@ -350,25 +347,22 @@ pub(super) async fn describe(
     if !request.no_lag {
         add_lag(&node.replicas, std::slice::from_mut(&mut queue)).await;
     }
-    let config = node.metadata.table().group_config(&request.group_id);
-    let may_see = |topic: &String| {
-        session.may_describe_topic(topic)
-            || session.may(
-                Operation::DescribeConfigs,
-                Resource::Group(&request.group_id),
-            )
-    };
-    if !config
-        .settings
-        .dead_letter_topic
-        .as_ref()
-        .is_none_or(may_see)
-    {
+    let dead_letters = node
+        .metadata
+        .table()
+        .dead_letter_topic_of(&request.group_id);
+    let may_see = dead_letters == default_name(&request.group_id)
+        || session.may_describe_topic(&dead_letters)
+        || session.may(
+            Operation::DescribeConfigs,
+            Resource::Group(&request.group_id),
+        );
+    if !may_see {
         // The cause names the dead-letter topic.
         for partition in queue.partitions.iter_mut().filter(|at| at.copy_failed) {
             partition.problem = COPY_PROBLEM.to_owned();
         }
-    } else if !request.no_lag && config.settings.dead_letter_topic.is_some() {
+    } else if !request.no_lag {
         add_dead_letters(&node.replicas, std::slice::from_mut(&mut queue)).await;
     }
     Ok(queue)
@@ -386,15 +380,16 @@ pub(super) async fn describe_config(
         .table()
         .group_config(&request.group_id);
     let entries = KEYS.iter().map(|key| {
+        let default_value = config.default_of(&request.group_id, key);
         let (value, source) = match config.values.get(key.name) {
-            Some(value) => (value.as_str(), ConfigSource::Topic),
-            None => (key.default, ConfigSource::Default),
+            Some(value) => (value, ConfigSource::Topic),
+            None => (&default_value, ConfigSource::Default),
         };
         v1::ConfigEntry {
             key: key.name.to_owned(),
-            value: value.to_owned(),
+            value: value.clone(),
             source: source.into(),
-            default_value: key.default.to_owned(),
+            default_value,
             documentation: key.documentation.to_owned(),
         }
     });
@@ -539,5 +534,9 @@ pub(super) async fn delete(
         .collect::<Result<_, ApiError>>()?;
     let kind = Kind::Delete(pb::DeleteShareGroup { topic_ids });
     session.queue_command(&request.group_id, Some(kind)).await?;
+    if request.topics.is_empty() {
+        // A mark that remains only gives a later queue of this name a back-off.
+        let _ = set_native(&session.node.controller, &request.group_id, false).await;
+    }
     Ok(v1::DeleteQueueResponse {})
 }

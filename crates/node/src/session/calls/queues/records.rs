@@ -104,10 +104,7 @@ pub(in crate::session::calls) async fn alter(
             )?;
             Intervention::Discard
         }
-        QueueRecordAction::DeadLetter => {
-            super::dead_letter_topic(session, &request.group_id)?;
-            Intervention::DeadLetter
-        }
+        QueueRecordAction::DeadLetter => Intervention::DeadLetter,
     };
     let results = share
         .alter(request.offsets, intervention, request.force)

@@ -219,7 +219,7 @@ async fn read_page(
         .queue_command(group, Some(Kind::Describe(true)))
         .await?;
     let queue = queue.description.unwrap_or_default();
-    let name = super::dead_letter_topic(session, group)?;
+    let name = session.node.metadata.table().dead_letter_topic_of(group);
     let topic = session.topic(Operation::Read, Some(&named(&name)))?;
     topic.check_number(partition)?;
     let query = PositionQuery {
@@ -255,6 +255,8 @@ async fn read_page(
         partition,
         offset: page.start,
         max_records: PAGE_RECORDS as i32,
+        // Brokers write dead letters outside transactions, so none of them has to wait for one.
+        isolation: v1::Isolation::ReadUncommitted.into(),
         ..v1::FetchOnceRequest::default()
     });
     let fetched = fetched.await?;

@@ -46,7 +46,7 @@ pub(super) fn topics(revision: u64, of: &[(&str, u128, usize)]) -> Arc<Topics> {
             id: TopicId(*id),
             name: Arc::from(*name),
             internal: name.starts_with("__"),
-            is_delay_topic: false,
+            is_hidden: false,
             racks: vec![Box::default(); *partitions],
         });
     }

@@ -91,12 +91,20 @@ async fn a_restore_adds_quotas_but_changes_none() {
     };
     let (mut source, target) = (Site::start(1, |_| {}).await, Site::start(1, |_| {}).await);
     for user in ["alice", "bob"] {
-        source.admin.set_quota(&quota(user, 1 << 20)).await.unwrap();
+        source
+            .admin
+            .clone()
+            .preparing_access(true)
+            .set_quota(&quota(user, 1 << 20))
+            .await
+            .unwrap();
     }
     source.point(false).await;
     source.kill().await;
     target
         .admin
+        .clone()
+        .preparing_access(true)
         .set_quota(&quota("alice", 9 << 20))
         .await
         .unwrap();

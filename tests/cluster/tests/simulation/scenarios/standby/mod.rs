@@ -101,7 +101,13 @@ async fn a_switchover_and_its_return_carry_records_offsets_and_acls() {
         operation: AclOperation::Read,
         deny: false,
     };
-    first.admin.alter_acls(&[acl("old")], &[]).await.unwrap();
+    first
+        .admin
+        .clone()
+        .preparing_access(true)
+        .alter_acls(&[acl("old")], &[])
+        .await
+        .unwrap();
     let commit_offset = async |region: &Region, offset| {
         let mut item = item(&Default::default(), 0, offset);
         item.topic = Some(by_name("t"));
@@ -142,7 +148,8 @@ async fn a_switchover_and_its_return_carry_records_offsets_and_acls() {
 
     write(&second, "b").await;
     commit_offset(&second, 2).await;
-    let replaced = second.admin.alter_acls(&[acl("new")], &[acl("old")]).await;
+    let preparing = second.admin.clone().preparing_access(true);
+    let replaced = preparing.alter_acls(&[acl("new")], &[acl("old")]).await;
     replaced.unwrap();
     // The first cluster's points expire, except the one that the second has continued from.
     sleep(Duration::from_secs(30)).await;
