@@ -12,13 +12,16 @@ use crate::complete::topics;
 use crate::failure::Failure;
 use crate::scheduled;
 
+/// The prefix of the queues' default dead-letter topics. A change in bulk must not expire their jobs.
+const DEAD_LETTERS: &str = "__dead-letters.";
+
 #[derive(Debug, Args)]
 pub(crate) struct Topics {
     /// One or more topics.
     #[arg(value_name = "TOPIC", required = true, add = ArgValueCandidates::new(topics))]
     topics: Vec<String>,
-    /// Treat each TOPIC as a regular expression that must match a whole name. Internal topics never
-    /// match.
+    /// Treat each TOPIC as a regular expression that must match a whole name. Internal topics and the
+    /// default dead-letter topics never match.
     #[arg(long)]
     regex: bool,
 }
@@ -60,7 +63,8 @@ impl Topics {
             .await?
             .into_iter()
             .map(|topic| topic.name);
-        let found = Vec::from_iter(names.filter(|name| matches(name)));
+        let found =
+            Vec::from_iter(names.filter(|name| matches(name) && !name.starts_with(DEAD_LETTERS)));
         for pattern in self.topics.chunks(1).filter(|_| !found.is_empty()) {
             let matches = matcher(pattern)?;
             if !found.iter().any(|name| matches(name)) {

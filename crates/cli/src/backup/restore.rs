@@ -455,7 +455,7 @@ fn report(
             );
         }
         if topics.iter().any(|topic| topic.retention_paused) {
-            text += "restored records are kept for retention.ms from now, but at most for backup.retention; raise retention.ms to keep them longer\n";
+            text += "retention.ms is paused for its own length, but at most for backup.retention; records that are older than it are deleted then, unless you raise it\n";
         }
         text
     })

@@ -66,6 +66,10 @@ fn a_queue_backs_off_and_keeps_the_jobs_that_fail() {
     assert!(described.contains("__dead-letters.jobs"), "{described}");
     let kept = run(&broker, "consume __dead-letters.jobs -n 1").ok();
     assert_eq!(kept.out, "poison\n");
+    let bulk = run(&broker, "topic config --regex .* --set retention.ms=30d").ok();
+    assert!(!bulk.out.contains("dead-letters"), "{bulk:?}");
+    let explained = run(&broker, "acl explain ann read topic:__dead-letters.jobs").out;
+    assert!(explained.contains("dead letters of jobs"), "{explained}");
     run(&broker, "queue redrive jobs").fails(0, &[]);
     let again = run(&broker, "queue work jobs -n 2");
     assert!(again.out.contains("poison"), "{again:?}");
@@ -294,4 +298,28 @@ fn a_restored_topic_does_not_need_the_store() {
     std::fs::rename(&store, dir.path().join("gone")).unwrap();
     broker.spawn(&["--set", &url]);
     assert!(run(&broker, "consume t -e").ok().out == records);
+}
+
+#[test]
+fn a_restored_cluster_has_the_defaults_of_its_source() {
+    let dir = tempfile::tempdir().unwrap();
+    let with_store = |name| {
+        let store = dir.path().join(name);
+        std::fs::create_dir(&store).unwrap();
+        let url = format!("tier.url={}", store.display());
+        (Broker::start_with(&["--set", &url]), store)
+    };
+    let ((source, store), (target, _)) = (with_store("source"), with_store("target"));
+    run(&source, "cluster defaults --set retention.ms=365d").ok();
+    run(&source, "topic create t").ok();
+    wait_for("a point", || {
+        (run(&source, "backup create --pin").code == 0).then_some(())
+    });
+    let restore = format!("cluster restore {} --force", store.display());
+    run(&target, &restore).fails(0, &[]);
+    run(&target, "topic create later").ok();
+    for topic in ["t", "later"] {
+        let config = run(&target, &format!("topic config {topic} -o json")).json();
+        assert_eq!(setting(&config, "retention.ms"), "31536000000");
+    }
 }

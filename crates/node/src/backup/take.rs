@@ -429,6 +429,7 @@ fn describe(
         acls: image.acls,
         quotas: image.quotas,
         group_configs: image.group_configs,
+        topic_defaults: image.topic_defaults,
         retired_schema_id: image.retired_schema_id,
         producer_id_offset: table.backup().producer_id_offset(),
         ..pb::MetadataImage::default()

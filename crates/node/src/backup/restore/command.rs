@@ -5,11 +5,11 @@ use timberline_proto::{internal as pb, v1};
 use timberline_state::access::read_quota;
 use timberline_state::groups::topic::TOPIC as GROUPS_TOPIC;
 use timberline_state::metadata::plan::{
-    self, PRODUCER_IDS_RESERVED, TERM_STRIDE, VERIFIED_BACKUP_LEVEL,
+    self, PRODUCER_IDS_RESERVED, TERM_STRIDE, TOPIC_DEFAULTS_LEVEL, VERIFIED_BACKUP_LEVEL,
 };
 use timberline_state::metadata::table::id_bytes;
 use timberline_state::queues::TOPIC as QUEUES_TOPIC;
-use timberline_state::topic::config::TopicConfig;
+use timberline_state::topic::config::{Defaults, TopicConfig};
 use timberline_state::topic::name::{is_internal, is_restored_internal};
 use timberline_state::transactions::api::Participant;
 use timberline_tier::backup::{Point, PointStatus, SavedTopic};
@@ -45,6 +45,8 @@ pub(super) struct Loaded {
 pub(super) struct Plan {
     /// `None` if the restore has been committed before.
     pub(super) command: Option<pb::RestoreTopics>,
+    /// The source's defaults for topics, which must be committed before the command.
+    pub(super) defaults: Vec<pb::Setting>,
     pub(super) status: PointStatus,
     pub(super) source_cluster: String,
     /// The number of offsets and bytes in each of the command's topics.
@@ -184,7 +186,10 @@ impl Plan {
             }
             self.sizes.push(size);
         }
-        let defaults = &replicas.metadata.defaults();
+        let mut defaults = Defaults::clone(&replicas.metadata.defaults());
+        let restored = self.defaults.iter().cloned();
+        (defaults.values).extend(restored.map(|setting| (setting.key, setting.value)));
+        let defaults = &defaults;
         differences::keep_retention(point.info(), defaults, &mut topics, &mut self.notes);
         for topic in &mut topics {
             let config =
@@ -290,6 +295,31 @@ fn whole_point(
     Ok(restore)
 }
 
+/// An empty cluster without defaults of its own takes those of the source. In any other, they could
+/// delete records of existing topics.
+fn take_defaults(
+    replicas: &LocalReplicas,
+    kind: Kind<'_>,
+    saved: Vec<pb::Setting>,
+    plan: &mut Plan,
+) {
+    let table = replicas.metadata.table();
+    let own = &table.topic_defaults().set;
+    let is_allowed = table.feature_level() >= TOPIC_DEFAULTS_LEVEL;
+    if kind.needs_empty_cluster() && own.is_empty() && is_allowed {
+        plan.defaults = saved;
+        return;
+    }
+    let differing = (saved.iter()).filter(|setting| own.get(&setting.key) != Some(&setting.value));
+    let differing = Vec::from_iter(differing.map(|at| format!("{}={}", at.key, at.value)));
+    if !differing.is_empty() {
+        plan.notes.push(format!(
+            "the point's defaults for topics are not applied: {}; set them with `timberline cluster defaults --set`",
+            differing.join(", ")
+        ));
+    }
+}
+
 pub(super) async fn build(
     replicas: &LocalReplicas,
     request: &Restore<'_>,
@@ -300,6 +330,10 @@ pub(super) async fn build(
         Plan::new(&loaded.source, &loaded.status, notes),
         loaded.point.info(),
     );
+    if !matches!(request.kind, Kind::Topic { .. }) {
+        let saved = pb::MetadataImage::from_bytes(info.settings.clone())?.topic_defaults;
+        take_defaults(replicas, request.kind, saved, &mut plan);
+    }
     plan.command = Some(match request.kind {
         Kind::Cluster { .. } | Kind::Branch | Kind::Promotion { .. } => {
             whole_point(replicas, request, loaded, &mut plan)?

@@ -328,6 +328,14 @@ pub(crate) async fn start(
         Request::Topic(request) => &request.request_id,
         Request::Rollback(request) => &request.request_id,
     };
+    if !plan.defaults.is_empty() {
+        let values = std::mem::take(&mut plan.defaults);
+        let set = |table: &Table| {
+            plan::check_empty(table)?;
+            Ok(Command::SetTopicDefaults(pb::TopicDefaults { values }))
+        };
+        replicas.metadata.change("", set).await?;
+    }
     let commit = (replicas.metadata).change(request_id, |table| finalize(replicas, table, restore));
     let (committed, table) = (commit.await, replicas.metadata.table());
     let restored_from = table.backup().restored_from().and_then(|from| from.point);

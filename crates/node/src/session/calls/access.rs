@@ -185,6 +185,13 @@ pub(super) async fn explain(
     if let (None, Some(host)) = (&acl, allowed_host(&acl_index, &access_request)) {
         explanation.push_str(&format!(", except from {host}"));
     }
+    let sources = acl_index.inherited().get(&request.name);
+    if let Some(sources) = sources.filter(|_| request.resource() == AclResource::Topic) {
+        explanation.push_str(&format!(
+            "; it has held dead letters of {}, and needs the permission on all of them, or an ACL with its exact name",
+            sources.join(", ")
+        ));
+    }
     if !control.is_enforced() {
         explanation
             .push_str("; access.mode is not enforce on this broker, so no request is denied");
