@@ -33,7 +33,7 @@ export async function recordBrowser(page, open, { timberline, load, ok, HOSTILE 
   timberline(["produce", TOPIC, "--format", "json"], records.map((record) => JSON.stringify(record)).join("\n"));
   for (const id of ["undone", "pending"]) {
     load("produce", TOPIC, "--key", `needle-${id}`, "--transactional-id", id).stdin.write(`${id}\n`);
-    await until("the record", () => timberline(["consume", TOPIC, "--tail", "1", "--until-end"]).includes(id));
+    await until("the record", () => timberline(["consume", TOPIC, "--tail", "1", "--until-end", "--uncommitted"]).includes(id));
     if (id === "undone") timberline(["transaction", "abort", id, "--yes"]);
   }
 
@@ -55,7 +55,7 @@ export async function recordBrowser(page, open, { timberline, load, ok, HOSTILE 
   await page.shows("Exported 3 records; omitted 2");
   await until("the download", () => existsSync(file) && readFileSync(file).length > 0);
   const parse = (text) => text.trim().split("\n").map((line) => JSON.parse(line));
-  assert.deepEqual(parse(readFileSync(file, "utf8")), parse(timberline(["consume", TOPIC, "--count", "3", "-o", "jsonl"])));
+  assert.deepEqual(parse(readFileSync(file, "utf8")), parse(timberline(["consume", TOPIC, "--count", "3", "--uncommitted", "-o", "jsonl"])));
   ok("records: the export equals `consume -o jsonl`");
 
   const group = `${TOPIC}-readers`;

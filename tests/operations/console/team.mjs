@@ -122,7 +122,7 @@ async function managesTopicsAndGroups(alice) {
   assert.match(shell(`${create} --dry-run --profile alice`), /would create team-new/);
   await alice.confirm("Created");
   await page.shows("team-new", "h1");
-  await alice.preview("Configure", { "Settings, one KEY=VALUE on each line": "retention.ms=7200000" }, "can delete existing records");
+  await alice.preview("Configure", { "Settings, one KEY=VALUE on each line": "retention.ms=7200000" }, "deletes records that are older than 2h");
   await alice.confirm("Configured");
   assert.match(run("topic describe team-new"), /7200000/);
   await alice.preview("Delete", undefined, "will be deleted");

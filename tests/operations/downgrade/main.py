@@ -44,6 +44,8 @@ def main(old: Path, new: Path, work: Path) -> None:
             check(cluster.query("cluster", "level")["feature_level"] == level, "the upgrade raised the feature level")
             # A crash is a likely reason for a downgrade.
             replace(cluster, 3, old, crashes=True)
+            # The earlier CLI cannot prepare an ACL on the upgraded brokers.
+            cluster.binary = new
             use_features(cluster, features, "mixed")
             for broker in (2, 1):
                 replace(cluster, broker, old)
