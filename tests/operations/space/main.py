@@ -174,7 +174,7 @@ class Round:
         time.sleep(rng.uniform(0, 3))
 
         arguments = {
-            "retention": ["config", "logs", f"--set=retention.bytes={MIB}"],
+            "retention": ["config", "logs", f"--set=retention.bytes={MIB}", "-y"],
             "trim": ["trim", "logs", "--all", "-y"],
             "delete": ["delete", "logs", "-y"],
         }

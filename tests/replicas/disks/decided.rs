@@ -61,6 +61,7 @@ impl Decided {
             return true;
         }
         let registration = plan::Registration {
+            settings: Default::default(),
             id: broker,
             rack: format!("rack-{broker}"),
             directory,

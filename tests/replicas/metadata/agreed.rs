@@ -68,6 +68,7 @@ impl Agreed {
         };
         for broker in 0..brokers {
             let registration = plan::Registration {
+                settings: Default::default(),
                 id: broker,
                 rack: format!("rack-{}", broker % 3),
                 directory: Uuid::from_u128(1 + broker as u128),

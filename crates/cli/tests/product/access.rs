@@ -292,9 +292,9 @@ fn a_running_cluster_is_secured_step_by_step() {
         };
     let create = ["topic", "create", "t", "--partitions", "3"];
     run_as(&trio, None, &create, "").ok();
-    let create = ["user", "create", "alice", "--password-stdin"];
+    let create = ["user", "create", "alice", "--password-stdin", "--prepare"];
     run_as(&trio, Some(&admin), &create, "pencil\n").ok();
-    let allow = ["acl", "add", "alice", "read,write", "topic:t"];
+    let allow = ["acl", "add", "alice", "read,write", "topic:t", "--prepare"];
     run_as(&trio, Some(&admin), &allow, "").ok();
     let mut written = 0;
     for (grpc, mode, identity) in [

@@ -38,7 +38,7 @@ fn topic_commands_take_lists_and_patterns() {
     );
     assert!(
         shorter
-            .fails(0, &["can delete existing records"])
+            .fails(0, &["older than 4s 242ms"])
             .out
             .contains("4242")
     );

@@ -2,13 +2,13 @@
 //! values of its keys. The command-line tool and the console confirm them.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use timberline_proto::health::show_bytes;
 use timberline_proto::v1;
 use timberline_state::metadata::table::Topic;
 use timberline_state::topic::config::TopicConfig;
 
-use crate::base::config::Span;
 use crate::replication::positions::{PositionQuery, fetch_positions};
 use crate::replication::replicas::LocalReplicas;
 
@@ -21,10 +21,20 @@ pub(super) struct Effect {
     pub(super) message: String,
     /// Younger records are not affected.
     age_ms: u64,
+    /// Smaller partitions are not affected.
+    bytes: u64,
+}
+
+fn show_ms(ms: u64) -> String {
+    timberline_text::show_duration(Duration::from_millis(ms))
 }
 
 fn effect(message: String) -> Effect {
-    Effect { message, age_ms: 0 }
+    Effect {
+        message,
+        age_ms: 0,
+        bytes: 0,
+    }
 }
 
 pub(super) fn warning(message: String) -> v1::Warning {
@@ -51,16 +61,21 @@ pub(super) fn of_settings(topic: &Topic, before: &TopicConfig, after: &TopicConf
         effects.push(Effect {
             message: format!(
                 "retention of {name} deletes records that are older than {}",
-                Span(ms)
+                show_ms(ms)
             ),
             age_ms: if has_copies { 0 } else { ms },
+            bytes: 0,
         });
     }
     if let Some(bytes) = lowered(before.retention_bytes, after.retention_bytes) {
-        effects.push(effect(format!(
+        let message = format!(
             "retention of {name} deletes the oldest records of a partition above {}",
             show_bytes(bytes as _)
-        )));
+        );
+        effects.push(Effect {
+            bytes,
+            ..effect(message)
+        });
     }
     match (before.compaction, after.compaction) {
         (None, Some(_)) => effects.push(effect(format!(
@@ -70,13 +85,13 @@ pub(super) fn of_settings(topic: &Topic, before: &TopicConfig, after: &TopicConf
             if after.lag_ms_min < before.lag_ms_min {
                 effects.push(effect(format!(
                     "compaction of {name} deletes a key's earlier values once they are older than {}",
-                    Span(after.lag_ms_min)
+                    show_ms(after.lag_ms_min)
                 )));
             }
             if after.tombstone_ms < before.tombstone_ms {
                 effects.push(effect(format!(
                     "compaction of {name} deletes tombstones after {}, so a slower consumer misses deletions",
-                    Span(after.tombstone_ms)
+                    show_ms(after.tombstone_ms)
                 )));
             }
         }
@@ -114,25 +129,28 @@ pub(super) async fn harmful<'a>(
             counts_aborted: true,
         }));
     }
-    let mut oldest_ms = HashMap::new();
+    // For each topic, the age of its oldest record and the size of its largest partition.
+    let mut extents = HashMap::new();
     for (query, position) in queries
         .iter()
         .zip(fetch_positions(replicas, &queries).await)
     {
-        let age_ms = match position {
+        let (age_ms, bytes) = match position {
             Ok(position) if position.end <= position.log_start => continue,
-            Ok(position) => position.age_ms.map_or(u64::MAX, i64::unsigned_abs),
-            Err(_) => u64::MAX,
+            Ok(position) => (position.age_ms.map(i64::unsigned_abs), position.size_bytes),
+            Err(_) => (None, None),
         };
-        let oldest = oldest_ms.entry(query.topic).or_insert(0);
-        *oldest = age_ms.max(*oldest);
+        let (oldest, largest) = extents.entry(query.topic).or_insert((0, 0));
+        *oldest = age_ms.unwrap_or(u64::MAX).max(*oldest);
+        *largest = bytes.unwrap_or(u64::MAX).max(*largest);
     }
     let mut found = Vec::new();
     for (topic, effects) in topics {
-        let reach_ms = oldest_ms
-            .get(&topic.id)
-            .map(|ms| ms.saturating_add(SOON_MS));
-        let acting = Vec::from_iter(effects.iter().filter(|at| Some(at.age_ms) <= reach_ms));
+        let Some(&(age_ms, bytes)) = extents.get(&topic.id) else {
+            continue;
+        };
+        let acts = |at: &&Effect| at.age_ms <= age_ms.saturating_add(SOON_MS) && at.bytes <= bytes;
+        let acting = Vec::from_iter(effects.iter().filter(acts));
         if !acting.is_empty() {
             found.push((*topic, acting));
         }
