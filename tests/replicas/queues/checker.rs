@@ -14,7 +14,7 @@ use super::{LOCK_MS, Slot};
 use crate::checker::{Check, ensure};
 
 /// The number of distinct events in [`Checker::coverage`].
-pub(super) const EVENTS: usize = 16;
+pub(super) const EVENTS: usize = 15;
 
 /// Identifies a load. Of two loads that both succeed in one term, either may be the later one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
