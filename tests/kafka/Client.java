@@ -23,6 +23,8 @@ import org.apache.kafka.common.serialization.StringSerializer;
  *
  * Client transact BOOTSTRAP TOPIC FROM TO: the same numbers in transactions, some of which are aborted first.
  *
+ * Client lines BOOTSTRAP TOPIC: the client of scenarios/retries.py.
+ *
  * Client load: the client of `timberline drill --client`.
  */
 class Client {
@@ -31,6 +33,8 @@ class Client {
             write(arguments[1], arguments[2], Integer.parseInt(arguments[3]), Integer.parseInt(arguments[4]));
         } else if (arguments[0].equals("transact")) {
             transact(arguments[1], arguments[2], Integer.parseInt(arguments[3]), Integer.parseInt(arguments[4]));
+        } else if (arguments[0].equals("lines")) {
+            lines(arguments[1], arguments[2]);
         } else if (arguments[0].equals("load")) {
             load();
         } else {
@@ -54,6 +58,16 @@ class Client {
             }
             for (Future<?> one : sent) {
                 one.get();
+            }
+        }
+    }
+
+    static void lines(String bootstrap, String topic) throws Exception {
+        Map<String, Object> options = Map.of("bootstrap.servers", bootstrap, "enable.idempotence", true, "acks", "all");
+        try (KafkaProducer<String, String> producer =
+                new KafkaProducer<>(options, new StringSerializer(), new StringSerializer())) {
+            for (String line = IO.readln(); line != null; line = IO.readln()) {
+                producer.send(new ProducerRecord<>(topic, line)).get();
             }
         }
     }

@@ -3,6 +3,8 @@
 `read` stops after five seconds without records.
 
 aio.py transact BOOTSTRAP TOPIC FROM TO: the same numbers in transactions, some of which are aborted first.
+
+aio.py lines BOOTSTRAP TOPIC: the client of scenarios/retries.py.
 """
 
 import asyncio
@@ -26,6 +28,12 @@ async def write(bootstrap: str, topic: str, first: int, last: int) -> None:
             if number % 100 == 0:
                 await asyncio.sleep(0.2)
         await asyncio.gather(*sent)
+
+
+async def lines(bootstrap: str, topic: str) -> None:
+    async with AIOKafkaProducer(bootstrap_servers=bootstrap, enable_idempotence=True) as producer:
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            await producer.send_and_wait(topic, line.rstrip("\n").encode())
 
 
 class Regret(Exception):
@@ -74,5 +82,7 @@ if __name__ == "__main__":
     if sys.argv[1] in ("write", "transact"):
         does = write if sys.argv[1] == "write" else transact
         asyncio.run(does(sys.argv[2], sys.argv[3], int(sys.argv[4]), int(sys.argv[5])))
+    elif sys.argv[1] == "lines":
+        asyncio.run(lines(*sys.argv[2:4]))
     else:
         asyncio.run(read(*sys.argv[2:5]))

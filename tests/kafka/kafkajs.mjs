@@ -1,6 +1,8 @@
 // kafkajs.mjs write BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP: produces or consumes numbers with kafkajs.
 // `read` stops after 15 s without records, because a rebalance takes up to 8 s, including 5 s for an outstanding fetch.
 // kafkajs.mjs transact BOOTSTRAP TOPIC FROM TO: the same numbers in transactions, some of which are aborted first.
+// kafkajs.mjs lines BOOTSTRAP TOPIC: the client of scenarios/retries.py.
+import { createInterface } from "node:readline";
 import kafkajs from "kafkajs";
 
 const { CompressionTypes, Kafka, logLevel } = kafkajs;
@@ -27,6 +29,11 @@ if (does === "write") {
     await send(producer, numbers, CompressionTypes.GZIP);
     await pause(200);
   }
+  await producer.disconnect();
+} else if (does === "lines") {
+  const producer = kafka.producer({ idempotent: true });
+  await producer.connect();
+  for await (const value of createInterface(process.stdin)) await producer.send({ topic, messages: [{ value }] });
   await producer.disconnect();
 } else if (does === "transact") {
   const create = () => kafka.producer({ idempotent: true, maxInFlightRequests: 1, transactionalId: topic });

@@ -4,6 +4,8 @@
 
 librdkafka.py transact BOOTSTRAP TOPIC FROM TO: the same numbers in transactions, some of which are aborted first.
 
+librdkafka.py lines BOOTSTRAP TOPIC: the client of scenarios/retries.py.
+
 librdkafka.py load: the client of `timberline drill --client`.
 """
 
@@ -46,6 +48,16 @@ def write(bootstrap: str, topic: str, first: int, last: int) -> None:
     left = sum(producer.flush(60) for producer in producers)
     if failures or left:
         sys.exit(f"{len(failures)} failed, {left} without an answer: {failures[:1]}")
+
+
+def lines(bootstrap: str, topic: str) -> None:
+    producer = Producer({"bootstrap.servers": bootstrap, "enable.idempotence": True})
+    results: list[KafkaError | None] = []
+    for line in sys.stdin:
+        producer.produce(topic, line.rstrip("\n"), on_delivery=lambda error, _: results.append(error))
+        producer.flush()
+        if error := results.pop():
+            sys.exit(str(error))
 
 
 def transact(bootstrap: str, topic: str, first: int, last: int) -> None:
@@ -143,6 +155,8 @@ if __name__ == "__main__":
         write(sys.argv[2], sys.argv[3], int(sys.argv[4]), int(sys.argv[5]))
     elif sys.argv[1] == "transact":
         transact(sys.argv[2], sys.argv[3], int(sys.argv[4]), int(sys.argv[5]))
+    elif sys.argv[1] == "lines":
+        lines(*sys.argv[2:4])
     elif sys.argv[1] == "load":
         load()
     else:

@@ -1,5 +1,7 @@
 // platformatic.mjs write BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP: produces or consumes numbers with @platformatic/kafka.
 // `read` stops after five seconds without records.
+// platformatic.mjs lines BOOTSTRAP TOPIC: the client of scenarios/retries.py.
+import { createInterface } from "node:readline";
 import { Consumer, Producer, stringDeserializers, stringSerializers } from "@platformatic/kafka";
 
 const [does, bootstrap, topic, third, last] = process.argv.slice(2);
@@ -19,6 +21,11 @@ if (does === "write") {
     await producer.send({ messages });
     await pause(200);
   }
+  await producer.close();
+} else if (does === "lines") {
+  const { clientId, bootstrapBrokers } = common;
+  const producer = new Producer({ clientId, bootstrapBrokers, serializers: stringSerializers, idempotent: true });
+  for await (const value of createInterface(process.stdin)) await producer.send({ messages: [{ topic, value }] });
   await producer.close();
 } else {
   const consumer = new Consumer({ ...common, groupId: third, deserializers: stringDeserializers });

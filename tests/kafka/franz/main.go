@@ -3,6 +3,7 @@
 //	franz write BOOTSTRAP TOPIC FROM TO
 //	franz read BOOTSTRAP TOPIC GROUP       until nothing came for five seconds
 //	franz transact BOOTSTRAP TOPIC FROM TO  the same numbers in transactions, some of which are aborted first
+//	franz lines BOOTSTRAP TOPIC            the client of scenarios/retries.py
 //	franz steps BOOTSTRAP                  the client of scenarios/client.py
 //	franz member KEY=VALUE…                the client of explain/case.py
 //	franz load                             the client of `timberline drill --client`
@@ -35,6 +36,8 @@ func main() {
 		transact(args[1], args[2], number(args[3]), number(args[4]))
 	case len(args) == 4 && args[0] == "read":
 		read(args[1], args[2], args[3])
+	case len(args) == 3 && args[0] == "lines":
+		writeLines(args[1], args[2])
 	case len(args) == 2 && args[0] == "steps":
 		steps(args[1])
 	case len(args) > 1 && args[0] == "member":
@@ -42,7 +45,7 @@ func main() {
 	case len(args) == 1 && args[0] == "load":
 		load()
 	default:
-		log.Fatal("franz write|transact BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP | steps BOOTSTRAP | load")
+		log.Fatal("franz write|transact BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP | lines BOOTSTRAP TOPIC | steps BOOTSTRAP | load")
 	}
 }
 
@@ -79,6 +82,16 @@ func write(bootstrap, topic string, first, last int) {
 	}
 	if err := producer.Flush(context.Background()); err != nil {
 		log.Fatal(err)
+	}
+}
+
+func writeLines(bootstrap, topic string) {
+	producer := client(bootstrap, kgo.DefaultProduceTopic(topic))
+	defer producer.Close()
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+		if err := producer.ProduceSync(context.Background(), kgo.StringRecord(lines.Text())).FirstErr(); err != nil {
+			log.Fatal(err)
+		}
 	}
 }
 

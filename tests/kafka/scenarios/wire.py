@@ -5,7 +5,7 @@ import socket
 import struct
 from typing import NamedTuple
 
-METADATA, FIND_COORDINATOR, DESCRIBE_TRANSACTIONS = 3, 10, 65
+LIST_OFFSETS, METADATA, FIND_COORDINATOR, DESCRIBE_PRODUCERS, DESCRIBE_TRANSACTIONS = 2, 3, 10, 61, 65
 GROUP, TRANSACTION = 0, 1
 TIMEOUT_S = 30
 
@@ -57,6 +57,25 @@ def metadata(port: int) -> tuple[set[int], dict[str, list[Partition]]]:
             response.read(6)  # error code, partition index
             topics[name].append(Partition(response.integer(), response.integers(), response.integers()))
     return brokers, topics
+
+
+def end_offset(port: int, topic: str) -> int:
+    """Returns the high watermark of partition 0, or -1 after an error."""
+    body = struct.pack(">iih", -1, 1, len(topic)) + topic.encode() + struct.pack(">iiq", 1, 0, -1)
+    response = request(port, LIST_OFFSETS, 1, body)
+    response.seek(-8, io.SEEK_END)
+    return response.integer(8)
+
+
+def producer_count(port: int, topic: str) -> int | None:
+    """Returns how many producers partition 0 remembers."""
+    body = bytes([0, 2, len(topic) + 1]) + topic.encode() + struct.pack(">bibb", 2, 0, 0, 0)
+    response = request(port, DESCRIBE_PRODUCERS, 0, body)
+    response.read(6)  # tagged fields, throttle time, array length
+    response.compact_string()
+    response.read(5)  # array length, partition index
+    error, _message = response.integer(2), response.read(max(response.integer(1) - 1, 0))
+    return None if error else response.integer(1) - 1
 
 
 def coordinator(port: int, key_type: int, key: str) -> int | None:
