@@ -106,8 +106,27 @@ fn a_cluster_that_exists_compacts_only_when_its_level_is_raised() {
         .fails(1, &["needs a key"]);
 }
 
+/// Applications such as goka read until they have received the offset before the end.
 #[test]
-fn readers_come_to_the_end_of_a_log_whose_last_records_are_gone() {
+fn the_last_tombstone_stays_until_another_record_follows() {
+    let broker = Broker::start_with(&OFTEN);
+    broker.run(&CREATE).ok();
+    broker.run_with(&PRODUCE, records(0..3)).ok();
+    broker
+        .run_with(&DELETE, ["k1", "k2"].map(tombstone).join("\n"))
+        .ok();
+    let becomes = |expected: &str| {
+        wait_for(expected, || {
+            (broker.run(&READ).ok().out == expected).then_some(())
+        })
+    };
+    becomes("0 k0\n4 k2\n");
+    broker.run_with(&PRODUCE, records(5..6)).ok();
+    becomes("0 k0\n5 k5\n");
+}
+
+#[test]
+fn readers_come_to_the_end_of_a_log_that_ends_in_a_marker() {
     let mut broker = Broker::start_with(&OFTEN);
     broker.run(&CREATE).ok();
     broker.run_with(&PRODUCE, records(0..3)).ok();
@@ -117,14 +136,11 @@ fn readers_come_to_the_end_of_a_log_whose_last_records_are_gone() {
             tombstone("k2"),
         )
         .ok();
-    wait_for("the tombstone to go", || {
-        (broker.run(&READ).ok().out == printed(0..2)).then_some(())
-    });
+    let expected = printed(0..2) + "3 k2\n";
+    compacted_to(5, || broker.run(&DESCRIBE));
+    assert_eq!(broker.run(&READ).ok().out, expected);
     for more in [&["--committed"][..], &["--group", "g"]] {
-        assert_eq!(
-            broker.run(&[&READ[..], more].concat()).ok().out,
-            printed(0..2)
-        );
+        assert_eq!(broker.run(&[&READ[..], more].concat()).ok().out, expected);
     }
     assert_eq!(
         broker.run(&["group", "lag", "g", "-o", "json"]).ok().json()[0]["lag"],

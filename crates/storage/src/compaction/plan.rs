@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use timberline_record::BatchHeader;
+
 use crate::Ages;
 use crate::bugs::Bug;
 use crate::format::decision::{Cleaned, CompactionReport, CompactionState, Decision};
@@ -15,6 +17,9 @@ const LAGGING_MS_MAX: u64 = 600_000;
 const LAGGING_DIRTY_FACTOR: u64 = 3;
 /// A timestamp more than this many ms in the future is treated as a clock error.
 const AHEAD_MS_MAX: i64 = 3_600_000;
+
+/// The number of markers at the end of a log behind which its last record is searched.
+const TRAILING_MARKERS_MAX: i64 = 16;
 
 /// A topic's compaction settings, with the same meaning as in Kafka.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -108,10 +113,31 @@ fn age_tombstones(
     if let Some(old) = [next.cleaned, next.aging].into_iter().find(is_old) {
         // Avoid a pass that would remove no tombstones.
         if old.offset > state.reached.first_tombstone {
-            next.goal.purge_below = next.goal.purge_below.max(old.offset);
+            let below = old.offset.min(last_record(log));
+            if below > state.reached.first_tombstone {
+                next.goal.purge_below = next.goal.purge_below.max(below);
+            }
         }
         next.aging = next.cleaned;
     }
+}
+
+/// The offset of the last record that is no marker, or an earlier one if the log cannot be read.
+///
+/// That record and the markers after it must stay, as they do in Kafka's active segment: many
+/// applications read until they have received the offset before the end.
+fn last_record(log: &RaftLog) -> i64 {
+    let (records, start) = (log.records(), log.segments().log_start());
+    let last = records.high_watermark() - 1;
+    let is_marker = |offset: &i64| {
+        let read = records.read_blocking(&mut records.cursor(*offset), 1);
+        let header = read
+            .ok()
+            .and_then(|batches| BatchHeader::decode(batches.first()?).ok());
+        header.is_none_or(|header| header.is_control())
+    };
+    let markers = (start.max(last - TRAILING_MARKERS_MAX + 1)..=last).rev();
+    last - markers.take_while(is_marker).count() as i64
 }
 
 /// Returns the end of the last compactable segment, if the dirty ratio or the maximum lag is
