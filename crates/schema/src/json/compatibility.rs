@@ -47,12 +47,20 @@ struct Comparison<'a> {
 }
 
 impl JsonSchema {
+    /// The node, unless its effect on other schemas is unknown.
+    fn comparable(&self, id: NodeId) -> Result<&Node> {
+        let node = self.supported(id)?;
+        if node.unevaluated != [None, None] {
+            crate::error::fail!(
+                "`unevaluatedProperties` and `unevaluatedItems` cannot be compared beside subschemas such as `allOf`"
+            );
+        }
+        Ok(node)
+    }
+
     pub(crate) fn problems_reading(&self, writer: &JsonSchema) -> Result<Vec<Error>> {
         // The targets of dynamic references are not among the nodes.
-        let is_dynamic = |node: &Node| {
-            node.unsupported
-                .is_some_and(|keyword| keyword.starts_with('$'))
-        };
+        let is_dynamic = |node: &Node| node.unsupported.is_some();
         if self.nodes == writer.nodes
             && self.patterns.sources == writer.patterns.sources
             && !self.nodes.iter().any(is_dynamic)
@@ -140,7 +148,7 @@ impl Comparison<'_> {
     }
 
     fn accepts(&mut self, reader: NodeId, writer: NodeId, types: Types) -> Verdict {
-        let (node, is_reversed) = (self.reader.supported(reader)?, self.is_reversed);
+        let (node, is_reversed) = (self.reader.comparable(reader)?, self.is_reversed);
         self.nested(|this| {
             for (part, exists) in [
                 (Part::Assertions, reader != ANY),
@@ -166,7 +174,7 @@ impl Comparison<'_> {
 
     fn prove(&mut self, mut claim: Claim) -> Verdict {
         self.budget.spend(2)?;
-        claim.types.0 &= self.writer.supported(claim.writer)?.types.0;
+        claim.types.0 &= self.writer.comparable(claim.writer)?.types.0;
         if let Some(problem) = self.refuted.get(&claim) {
             return Err(Failure::Mismatch(problem.clone()));
         }

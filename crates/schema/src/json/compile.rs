@@ -273,28 +273,36 @@ impl<'a> Compiler<'a> {
         self.array_keywords(schema, &mut node)?;
         self.object_keywords(schema, &mut node)?;
         if scope.is_modern {
-            // Without other subschemas, these mean the same as `additionalProperties` and `items`.
-            let is_combined = node.applied_in_place().next().is_some() || node.contains.is_some();
-            let dynamic = ["$dynamicRef", "$recursiveRef"].into_iter();
-            let unevaluated = ["unevaluatedProperties", "unevaluatedItems"]
-                .into_iter()
-                .filter(|_| is_combined);
-            node.unsupported = dynamic
-                .chain(unevaluated)
-                .find(|name| schema.get(name).is_some_and(|value| *value != true));
+            self.unevaluated_keywords(schema, &mut node)?;
+            node.evaluates_contained = scope.draft >= 2020;
+            let mut dynamic = ["$dynamicRef", "$recursiveRef"].into_iter();
+            node.unsupported = dynamic.find(|name| schema.get(name).is_some());
         }
         Ok(node)
     }
 
-    /// The schema of the remaining items or properties.
-    fn remaining(&mut self, schema: &'a Value, name: &str, unevaluated: &str) -> Result<NodeId> {
-        let is_modern = self.resolver.scope_of(schema)?.is_modern;
-        let name = if is_modern && schema.get(name).is_none() {
-            unevaluated
-        } else {
-            name
-        };
-        Ok(self.child(schema, name)?.unwrap_or(ANY))
+    fn unevaluated_keywords(&mut self, schema: &'a Value, node: &mut Node) -> Result<()> {
+        let is_combined = node.applied_in_place().next().is_some() || node.contains.is_some();
+        let others = [&mut node.other_properties, &mut node.other_items];
+        for (at, (name, others)) in ["unevaluatedProperties", "unevaluatedItems"]
+            .into_iter()
+            .zip(others)
+            .enumerate()
+        {
+            let Some(id) = self
+                .child(schema, name)?
+                .filter(|_| !node.evaluates_all[at])
+            else {
+                continue;
+            };
+            node.evaluates_all[at] = true;
+            match is_combined {
+                true => node.unevaluated[at] = Some(id).filter(|_| schema[name] != true),
+                // This means the same as `additionalProperties` or `items`, which can be compared.
+                false => *others = id,
+            }
+        }
+        Ok(())
     }
 
     fn array_keywords(&mut self, schema: &'a Value, node: &mut Node) -> Result<()> {
@@ -307,7 +315,8 @@ impl<'a> Compiler<'a> {
         if first == "items" || scope.is_modern && scope.draft >= 2020 {
             node.first_items = self.children(schema, first)?;
         }
-        node.other_items = self.remaining(schema, others, "unevaluatedItems")?;
+        node.other_items = self.child(schema, others)?.unwrap_or(ANY);
+        node.evaluates_all[1] = node.other_items != ANY;
         node.item_count = count(schema, ["minItems", "maxItems"], 0)?;
         node.has_unique_items =
             keyword(schema, "uniqueItems", "a boolean", Value::as_bool)?.unwrap_or(false);
@@ -331,8 +340,8 @@ impl<'a> Compiler<'a> {
             node.pattern_properties
                 .push((self.pattern(source), self.id(child)?));
         }
-        node.other_properties =
-            self.remaining(schema, "additionalProperties", "unevaluatedProperties")?;
+        node.other_properties = self.child(schema, "additionalProperties")?.unwrap_or(ANY);
+        node.evaluates_all[0] = node.other_properties != ANY;
         let draft = self.resolver.scope_of(schema)?.draft;
         node.property_names = self
             .child(schema, "propertyNames")?

@@ -5,6 +5,7 @@ mod compile;
 mod lookaround;
 mod patterns;
 mod resolve;
+mod unevaluated;
 mod validate;
 mod values;
 
@@ -63,6 +64,13 @@ struct Node {
     not: Option<NodeId>,
     /// `if`, `then` and `else`.
     condition: Option<[NodeId; 3]>,
+    /// `unevaluatedProperties` and `unevaluatedItems` beside other subschemas. Otherwise they are
+    /// `other_properties` and `other_items`.
+    unevaluated: [Option<NodeId>; 2],
+    /// Whether a keyword applies to all remaining properties, and to all remaining items.
+    evaluates_all: [bool; 2],
+    /// Whether the items that match `contains` count as evaluated, as from draft 2020-12.
+    evaluates_contained: bool,
     /// A keyword that cannot be evaluated.
     unsupported: Option<&'static str>,
 }

@@ -145,7 +145,7 @@ impl JsonSchema {
             let holds = passes(check(condition))?;
             check(if holds { then } else { otherwise })?;
         }
-        Ok(())
+        self.check_unevaluated(node, value, budget, depth)
     }
 
     /// The assertions that have no subschema.

@@ -246,3 +246,83 @@ fn one_of_does_not_count_as_any_of_in_a_negation() {
     let old = json!({"not": {"oneOf": [{"type": "integer"}, {"minimum": 0}]}});
     assert!(!directions(Json, old, json!({"not": {"type": "integer"}})).0);
 }
+
+/// The cases follow sections 11.2 and 11.3 of JSON Schema 2020-12.
+#[test]
+fn unevaluated_keywords_see_the_subschemas_that_match() {
+    let has = |name: &str| json!({"properties": {name: {"type": "integer"}}, "required": [name]});
+    let closed = |mut schema: Value| {
+        schema["unevaluatedProperties"] = json!(false);
+        schema["unevaluatedItems"] = json!({"type": "null"});
+        schema["$schema"] = json!("https://json-schema.org/draft/2020-12/schema");
+        schema
+    };
+    let (a, ab) = (json!({"a": 1}), json!({"a": 1, "b": 2}));
+    for (schema, valid, invalid) in [
+        (json!({"allOf": [has("a")]}), &a, &ab),
+        (
+            json!({"$ref": "#/$defs/a", "$defs": {"a": has("a")}}),
+            &a,
+            &ab,
+        ),
+        (
+            json!({"anyOf": [has("a"), has("b")]}),
+            &ab,
+            &json!({"a": 1, "b": "x"}),
+        ),
+        (json!({"oneOf": [has("a"), has("c")]}), &a, &ab),
+        (
+            json!({"if": has("a"), "then": has("b"), "else": has("c")}),
+            &ab,
+            &json!({"b": 1, "c": 2}),
+        ),
+        (
+            json!({"not": {"not": has("a")}, "patternProperties": {"^b$": {}}, "if": has("c"), "then": has("a")}),
+            &json!({"a": 1, "b": 2, "c": 3}),
+            &ab,
+        ),
+        (
+            json!({"properties": {"a": {}}, "dependentSchemas": {"a": has("b")}}),
+            &ab,
+            &json!({"b": 2}),
+        ),
+        (
+            json!({"allOf": [{"additionalProperties": true, "maxProperties": 1}]}),
+            &a,
+            &ab,
+        ),
+        (
+            json!({"allOf": [{"unevaluatedProperties": true, "maxProperties": 1}]}),
+            &a,
+            &ab,
+        ),
+        (
+            json!({"allOf": [{"prefixItems": [true]}]}),
+            &json!([1, null]),
+            &json!([1, 2]),
+        ),
+        (
+            json!({"contains": {"type": "string"}}),
+            &json!(["a", null, "b"]),
+            &json!(["a", 1]),
+        ),
+    ] {
+        let parsed = parse(Json, closed(schema.clone()));
+        parsed.check_supported().unwrap();
+        let passes = |value: &Value| {
+            parsed
+                .validate(&envelope(value.to_string().as_bytes()))
+                .is_ok()
+        };
+        assert_eq!([passes(valid), passes(invalid)], [true, false], "{schema}");
+    }
+    // Cousins do not see each other's properties.
+    let cousins = parse(
+        Json,
+        json!({"$schema": "https://json-schema.org/draft/2020-12/schema", "allOf": [has("a"), closed(json!({"allOf": [true]}))]}),
+    );
+    assert_rejected(&cousins, br#"{"a":1}"#, "/a: not allowed");
+    // A comparison that ignored the keyword would accept this change.
+    let open = json!({"type": "object", "allOf": [has("a")]});
+    assert!(!directions(Json, open, closed(json!({"allOf": [has("a")]}))).0);
+}
