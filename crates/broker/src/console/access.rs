@@ -50,7 +50,7 @@ pub(super) async fn page(cluster: &Overview, filter: &str, topic: &str) -> Resul
     let names = acls.access().users.keys().chain(&settings.super_users.0);
     let mut hosts: BTreeMap<&str, BTreeSet<&str>> =
         names.map(|name| (name.as_str(), BTreeSet::new())).collect();
-    for acl in &acls.access().acls {
+    for acl in acls.access().acls.iter() {
         hosts.entry(&acl.user).or_default().insert(&acl.host);
     }
     let readers = hosts

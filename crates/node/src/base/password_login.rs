@@ -78,7 +78,7 @@ mod tests {
             creation: creation.clone(),
         };
         Access {
-            users: [("ann".to_owned(), user)].into(),
+            users: [("ann".to_owned(), user)].into_iter().collect(),
             ..Access::default()
         }
     }

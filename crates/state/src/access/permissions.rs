@@ -1,6 +1,6 @@
-//! ACLs indexed so that an authorization check examines only a few.
+//! Decides what the ACLs allow.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::acl::word;
@@ -46,47 +46,18 @@ impl Decision<'_> {
 /// Topics that hold copies of other topics' records, by name, with the names of those others.
 pub type InheritedAcls = BTreeMap<String, Vec<String>>;
 
-type ByUser = HashMap<String, Vec<Acl>>;
-
-/// ACLs for one resource type.
-#[derive(Debug, Default)]
-struct ResourceAcls {
-    literal: HashMap<String, ByUser>,
-    prefixed: HashMap<String, ByUser>,
-    /// The distinct prefix lengths.
-    lengths: BTreeSet<usize>,
-}
-
 /// An index of all ACLs.
 #[derive(Debug, Default)]
 pub struct AclIndex {
     access: Arc<Access>,
     inherited: Arc<InheritedAcls>,
-    named: HashMap<AclResource, ResourceAcls>,
 }
 
 impl AclIndex {
     pub fn of(access: &Arc<Access>) -> AclIndex {
-        let mut named: HashMap<AclResource, ResourceAcls> = HashMap::new();
-        for acl in &access.acls {
-            let kind = named.entry(acl.resource).or_default();
-            let by_name = match acl.pattern {
-                AclPattern::Prefixed => {
-                    kind.lengths.insert(acl.name.len());
-                    &mut kind.prefixed
-                }
-                _ => &mut kind.literal,
-            };
-            let by_user = by_name.entry(acl.name.clone()).or_default();
-            by_user
-                .entry(acl.user.clone())
-                .or_default()
-                .push(acl.clone());
-        }
         AclIndex {
             access: Arc::clone(access),
             inherited: Arc::default(),
-            named,
         }
     }
 
@@ -154,14 +125,14 @@ impl AclIndex {
 
     /// Authorizes using only this resource's ACLs.
     fn decide_for_resource(&self, request: &AccessRequest<'_>) -> Decision<'_> {
-        let Some(kind) = self.named.get(&request.resource) else {
+        let Some(kind) = self.access.acls.of(request.resource) else {
             return Decision::Denied(None);
         };
         let name = request.name;
         let literal = [name, ANY];
         let literal = literal.iter().filter_map(|name| kind.literal.get(*name));
         let prefixes = kind.lengths.range(..=name.len());
-        let prefixed = prefixes.filter_map(|length| kind.prefixed.get(name.get(..*length)?));
+        let prefixed = prefixes.filter_map(|(length, _)| kind.prefixed.get(name.get(..*length)?));
         let mut allowed = None;
         for by_user in literal.chain(prefixed) {
             let of_user = [request.user, ANY];
@@ -343,7 +314,7 @@ mod tests {
         let mut from = acl("ann may read orders");
         from.host = "10.0.0.1".to_owned();
         let index = AclIndex::of(&Arc::new(Access {
-            acls: [from].into(),
+            acls: [from].into_iter().collect(),
             ..Access::default()
         }));
         let request = access_request("ann", Read, "orders");
@@ -363,7 +334,9 @@ mod tests {
             ..acl("ann may all kafka-cluster")
         };
         let index = AclIndex::of(&Arc::new(Access {
-            acls: [in_cluster.clone(), acl("ann not all orders")].into(),
+            acls: [in_cluster.clone(), acl("ann not all orders")]
+                .into_iter()
+                .collect(),
             ..Access::default()
         }));
         for name in ["new", "orders"] {
@@ -386,7 +359,7 @@ mod tests {
             acls in prop::collection::btree_set(("[ab*]", any::<bool>(), 0..3_usize, "[ab]{1,3}|\\*", any::<bool>()), 0..12),
             user in "[ab]", name in "[ab]{1,4}",
         ) {
-            let acls: BTreeSet<Acl> = acls.into_iter().map(|(user, deny, operation, name, prefixed)| Acl {
+            let acls: crate::access::Acls = acls.into_iter().map(|(user, deny, operation, name, prefixed)| Acl {
                 resource: AclResource::Topic,
                 pattern: match prefixed && name != "*" { true => AclPattern::Prefixed, false => AclPattern::Literal },
                 name, user, host: ANY.to_owned(),

@@ -1,7 +1,5 @@
 //! Per-broker rate quotas for users and clients.
 
-use std::collections::BTreeMap;
-
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
@@ -95,7 +93,7 @@ pub fn quota_to_proto(entity: &Entity, limits: Limits) -> v1::Quota {
 
 /// Returns the most specific quota that applies, and the entity that shares it.
 pub fn limit(
-    quotas: &BTreeMap<Entity, Limits>,
+    quotas: &rpds::RedBlackTreeMapSync<Entity, Limits>,
     user: &str,
     client: &str,
     flow: Flow,
@@ -140,7 +138,7 @@ mod tests {
             produce: Some(rate),
             ..Limits::default()
         };
-        let quotas = BTreeMap::from([
+        let quotas = rpds::RedBlackTreeMapSync::from_iter([
             (entity("ann", "app"), produce(1)),
             (entity("ann", ""), produce(2)),
             (entity("*", ""), produce(3)),

@@ -40,7 +40,7 @@ pub fn alter_user(table: &Table, request: &AlterUserRequest) -> Result<Command, 
     if known.is_none() && credentials.is_empty() {
         return Err(ApiError::invalid("set", "a user needs a password"));
     }
-    if known.is_none() && users.len() >= USERS_MAX {
+    if known.is_none() && users.size() >= USERS_MAX {
         return Err(too_many("users", USERS_MAX));
     }
     Ok(Command::AlterUser(pb::AlterUser {
@@ -85,7 +85,7 @@ pub fn alter_quota(table: &Table, quota: Option<&Quota>) -> Result<Command, ApiE
     let quota = quota.ok_or_else(|| ApiError::invalid("quota", "`quota` is not set"))?;
     let (entity, _) = read_quota(quota)?;
     let known = &table.access().quotas;
-    if !known.contains_key(&entity) && known.len() >= QUOTAS_MAX {
+    if !known.contains_key(&entity) && known.size() >= QUOTAS_MAX {
         return Err(too_many("quotas", QUOTAS_MAX));
     }
     Ok(Command::AlterQuota(quota.clone()))

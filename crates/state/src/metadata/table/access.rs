@@ -20,11 +20,12 @@ impl Table {
     pub(super) fn alter_user(&mut self, alter: &pb::AlterUser) {
         let users = &mut Arc::make_mut(&mut self.access).users;
         if alter.credentials.is_empty() {
-            users.remove(&alter.name);
+            users.remove_mut(&alter.name);
             return;
         }
-        let user: &mut User = users.entry(alter.name.clone()).or_default();
+        let mut user: User = users.get(&alter.name).cloned().unwrap_or_default();
         user.credentials.clone_from(&alter.credentials);
+        users.insert_mut(alter.name.clone(), user);
     }
 
     pub(super) fn alter_acls(&mut self, alter: &pb::AlterAcls) -> Result<(), Rejected> {
@@ -40,7 +41,7 @@ impl Table {
         for acl in &remove {
             acls.remove(acl);
         }
-        acls.extend(add);
+        add.into_iter().for_each(|acl| acls.insert(acl));
         Ok(())
     }
 
@@ -49,9 +50,9 @@ impl Table {
         let (entity, limits) = read;
         let quotas = &mut Arc::make_mut(&mut self.access).quotas;
         match limits == Limits::default() {
-            true => quotas.remove(&entity),
-            false => quotas.insert(entity, limits),
-        };
+            true => _ = quotas.remove_mut(&entity),
+            false => quotas.insert_mut(entity, limits),
+        }
         Ok(())
     }
 

@@ -308,7 +308,11 @@ impl Table {
             }
             if restore.replaces_access {
                 let access = Arc::make_mut(&mut next.access);
-                (access.users).retain(|name, _| restore.kept_users.contains(name));
+                let kept =
+                    (access.users.iter()).filter(|(name, _)| restore.kept_users.contains(name));
+                access.users = kept
+                    .map(|(name, user)| (name.clone(), user.clone()))
+                    .collect();
                 (access.acls, access.quotas) = Default::default();
             }
             for user in &restore.users {

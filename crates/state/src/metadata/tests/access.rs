@@ -68,7 +68,7 @@ fn users_acls_and_quotas_survive_a_snapshot() {
         table.apply(NEXT, &command("", planned)).unwrap();
     }
     let access = table.access();
-    assert_eq!((access.users.len(), access.acls.len()), (1, 2));
+    assert_eq!((access.users.size(), access.acls.len()), (1, 2));
     let limits = access.quotas.values().next().unwrap();
     assert_eq!(limits.produce, Some(1000));
     let snapshot = Command::Image(table.snapshot());
