@@ -3,6 +3,7 @@
 //! **Invariants.** Each version's ID is in `schemas`. Replay parses no schema, because after
 //! compaction a schema can precede one that it references.
 
+mod fingerprints;
 mod replay;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -13,6 +14,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use timberline_schema::{Schema, SchemaId};
 
+pub(crate) use self::fingerprints::Equality;
 use crate::definition::Definition;
 use crate::record::{Key, Record, Registration};
 use crate::settings::{Config, IMPORT, READ_ONLY_OVERRIDE, READ_WRITE};
@@ -45,6 +47,7 @@ pub struct State {
     /// tombstone, or theirs has only one of the spellings.
     cleared: HashSet<Key>,
     pub(crate) compiled: Mutex<Compiled>,
+    fingerprints: Mutex<fingerprints::Fingerprints>,
     /// The subject and version of each reference, and the ID that has it.
     referenced: BTreeSet<(String, i32, i32)>,
     by_guid: BTreeSet<(u128, i32)>,
@@ -191,6 +194,13 @@ impl State {
             }
         });
         stored.uses.insert((subject.clone(), number));
+        if self
+            .versions(&subject, true)
+            .next_back()
+            .is_some_and(|(last, _)| number < last)
+        {
+            self.fingerprints.get_mut().remove(&subject);
+        }
         self.entry_bytes += ENTRY_BYTES + 2 * subject.len();
         self.subjects
             .entry(subject)
@@ -210,6 +220,7 @@ impl State {
             self.subjects.remove(subject);
         }
         self.entry_bytes -= ENTRY_BYTES + 2 * subject.len();
+        self.fingerprints.get_mut().remove(subject);
         // Parsed schemas include their references.
         *self.compiled.get_mut() = Compiled::default();
         let Some(stored) = self.schemas.get_mut(&id) else {
@@ -393,9 +404,7 @@ impl State {
 
     /// Whether a version of the subject that is not deleted has this ID.
     pub fn is_registered(&self, id: i32, subject: &str) -> bool {
-        self.versions(subject, false)
-            .rev()
-            .any(|(_, version)| version.id == id)
+        !self.versions_with(subject, [id], false).is_empty()
     }
 
     /// The subject's setting, or else the global one.

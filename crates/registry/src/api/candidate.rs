@@ -13,7 +13,7 @@ use crate::definition::Definition;
 use crate::error::{Error, Result, fail};
 use crate::request::parse_body;
 use crate::settings::{DEFAULT_LEVEL, LEVEL};
-use crate::state::Version;
+use crate::state::{Equality, Version};
 
 /// Each comparison is bounded, but a subject may have any number of versions.
 const TRANSITIVE_TIME_MAX: Duration = Duration::from_secs(5);
@@ -79,6 +79,20 @@ impl Call<'_> {
         self.state.identity(id, candidate.is_normalized) == Some(candidate.identity)
     }
 
+    /// The subject's versions for which [`Call::has_schema_of`] holds, oldest first.
+    pub(super) fn with_schema_of(
+        &self,
+        subject: &str,
+        candidate: &Candidate,
+        with_deleted: bool,
+    ) -> Vec<(i32, Version)> {
+        let equality = Equality::Own {
+            is_normalized: candidate.is_normalized,
+        };
+        self.state
+            .equal_versions(subject, (equality, candidate.identity), with_deleted)
+    }
+
     /// The subject's latest equal version. A request without metadata and rules matches any.
     pub(super) fn existing(
         &self,
@@ -87,12 +101,11 @@ impl Call<'_> {
         with_deleted: bool,
     ) -> Option<(i32, Version)> {
         let wanted = &candidate.definition;
-        self.state
-            .versions(subject, with_deleted)
+        self.with_schema_of(subject, candidate, with_deleted)
+            .into_iter()
             .rfind(|(_, version)| {
-                (!wanted.has_contract()
-                    || wanted.has_contract_of(&self.state.schemas[&version.id].definition))
-                    && self.has_schema_of(version.id, candidate)
+                !wanted.has_contract()
+                    || wanted.has_contract_of(&self.state.schemas[&version.id].definition)
             })
     }
 
@@ -115,13 +128,13 @@ impl Call<'_> {
             BTreeSet::from_iter(&wanted.references),
         );
         self.state
-            .versions(subject, with_deleted)
+            .equal_versions(subject, (Equality::Java, identity), with_deleted)
+            .into_iter()
             .rfind(|(_, version)| {
                 let stored = &self.state.schemas[&version.id].definition;
                 (!wanted.has_contract() || wanted.has_contract_of(stored))
                     && (references.is_empty()
                         || references == BTreeSet::from_iter(&stored.references))
-                    && self.state.java_identity_of(version.id) == Some(identity)
             })
     }
 
@@ -160,7 +173,8 @@ impl Call<'_> {
         definition: &Definition,
     ) -> Option<(i32, Version)> {
         self.state
-            .versions(subject, false)
+            .versions_with(subject, self.state.similar_to(definition), false)
+            .into_iter()
             .rfind(|(_, version)| self.state.schemas[&version.id].definition == *definition)
             .filter(|(_, version)| {
                 // With this flag, the same text has other message indexes.

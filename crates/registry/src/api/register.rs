@@ -125,8 +125,8 @@ impl Call<'_> {
             );
         }
         let own = self
-            .state
-            .versions(subject, true)
+            .with_schema_of(subject, &candidate, true)
+            .into_iter()
             .map(|(_, version)| version.id);
         let equal = own
             .chain(

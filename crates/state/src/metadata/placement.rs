@@ -119,6 +119,25 @@ impl Placement {
         placement
     }
 
+    /// Like [`Placement::of`], but much cheaper, because it knows only one topic's own counts.
+    pub fn for_topic(table: &Table, id: Uuid, open: impl Fn(i32, &Broker) -> bool) -> Placement {
+        let mut placement = Placement::new(table.brokers(), open);
+        for topic in table.topics_in_any_order() {
+            for partition in &topic.partitions {
+                for (rank, replica) in partition.target().iter().enumerate() {
+                    if topic.id == id {
+                        placement.count(id, replica.broker, rank == 0, 1);
+                    } else if let Some(slot) = placement.slot(replica.broker) {
+                        placement
+                            .all
+                            .count(slot, placement.slots[slot].domain, rank == 0, 1);
+                    }
+                }
+            }
+        }
+        placement
+    }
+
     fn slot(&self, broker: i32) -> Option<usize> {
         let at = self.slots.binary_search_by_key(&broker, |seat| seat.broker);
         at.ok()

@@ -29,6 +29,8 @@ const STATIC_LEAVE_EPOCH: i32 = -2;
 /// How long a new member waits for its first assignment, which comes at once unless the coordinator
 /// is busy.
 const FIRST_ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The least time between two searches for inactive members, each of which visits all members.
+const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
 /// Maps Kafka's assignor names to Timberline's.
 const ASSIGNORS: [(&str, &str); 2] = [("uniform", "sticky"), ("range", "range")];
 
@@ -44,7 +46,15 @@ pub(super) type MemberKey = (String, String);
 /// Members coordinated by this broker. Bounded by the coordinators' member limits; inactive members
 /// are evicted.
 #[derive(Default)]
-pub(in crate::kafka) struct Members(Mutex<HashMap<MemberKey, Arc<tokio::sync::Mutex<Consumer>>>>);
+pub(in crate::kafka) struct Members(Mutex<Known>);
+
+#[derive(Default)]
+struct Known {
+    by_id: HashMap<MemberKey, Arc<tokio::sync::Mutex<Consumer>>>,
+    /// The newest member of each group and instance ID.
+    by_instance: HashMap<(String, String), Weak<tokio::sync::Mutex<Consumer>>>,
+    evicted_at: Option<Instant>,
+}
 
 pub(super) struct Consumer {
     member: Member,
@@ -66,35 +76,48 @@ pub(super) struct Consumer {
 
 impl Members {
     pub(super) fn get(&self, name: &MemberKey) -> Option<Arc<tokio::sync::Mutex<Consumer>>> {
-        self.0.lock().get(name).cloned()
+        self.0.lock().by_id.get(name).cloned()
     }
 
     fn insert(&self, name: MemberKey, consumer: Consumer) {
         let mut all = self.0.lock();
-        all.retain(|_, entry| {
-            let silent = entry.try_lock();
-            silent.is_ok_and(|entry| entry.last_heartbeat.elapsed() < 2 * entry.session)
-                || Arc::strong_count(entry) > 1
-        });
-        all.insert(name, Arc::new(tokio::sync::Mutex::new(consumer)));
+        if all
+            .evicted_at
+            .is_none_or(|at| at.elapsed() >= EVICTION_INTERVAL)
+        {
+            all.evicted_at = Some(Instant::now());
+            all.by_id.retain(|_, entry| {
+                let silent = entry.try_lock();
+                silent.is_ok_and(|entry| entry.last_heartbeat.elapsed() < 2 * entry.session)
+                    || Arc::strong_count(entry) > 1
+            });
+            all.by_instance.retain(|_, entry| entry.strong_count() > 0);
+        }
+        let instance = consumer.instance.clone();
+        let entry = Arc::new(tokio::sync::Mutex::new(consumer));
+        if let Some(instance) = instance {
+            all.by_instance
+                .insert((name.0.clone(), instance), Arc::downgrade(&entry));
+        }
+        all.by_id.insert(name, entry);
     }
 
     /// Whether a member with this instance ID is connected and within its session timeout. A
     /// stopped member has no connection, so its successor takes over immediately.
     fn is_instance_active(&self, group: &str, instance: &str) -> bool {
-        let all = self.0.lock();
-        let of_group = all.iter().filter(|((of, _), _)| of == group);
-        let mut others = of_group.filter_map(|(_, entry)| entry.try_lock().ok());
-        others.any(|entry| {
-            entry.instance.as_deref() == Some(instance)
-                && entry.connection.strong_count() > 0
-                && entry.last_heartbeat.elapsed() < entry.session
+        let name = (group.to_owned(), instance.to_owned());
+        let entry = self.0.lock().by_instance.get(&name).and_then(Weak::upgrade);
+        entry.is_some_and(|entry| {
+            entry.try_lock().is_ok_and(|entry| {
+                entry.connection.strong_count() > 0
+                    && entry.last_heartbeat.elapsed() < entry.session
+            })
         })
     }
 
     /// The IDs of a group's members that use the classic protocol.
     pub(super) async fn classic_ids(&self, group: &str) -> HashSet<String> {
-        let members: Vec<_> = (self.0.lock().iter())
+        let members: Vec<_> = (self.0.lock().by_id.iter())
             .filter(|((of, _), _)| of == group)
             .map(|((_, id), entry)| (id.clone(), Arc::clone(entry)))
             .collect();
@@ -106,7 +129,7 @@ impl Members {
     }
 
     pub(super) fn remove(&self, name: &MemberKey) {
-        self.0.lock().remove(name);
+        self.0.lock().by_id.remove(name);
     }
 
     /// Like [`Members::remove`], but does nothing if another membership has replaced this one.
@@ -115,7 +138,7 @@ impl Members {
         name: &MemberKey,
         entry: &Arc<tokio::sync::Mutex<Consumer>>,
     ) {
-        let mut all = self.0.lock();
+        let all = &mut self.0.lock().by_id;
         if all.get(name).is_some_and(|known| Arc::ptr_eq(known, entry)) {
             all.remove(name);
         }

@@ -181,6 +181,8 @@ pub(super) struct Group {
     pub(super) retarget_at_ms: Option<u64>,
     /// The earliest time for the next target assignment.
     pub(super) retarget_after_ms: u64,
+    /// The number of members that prefer each assignor.
+    pub(super) votes: [usize; Assignor::ALL.len()],
     /// The number of rebalances that moved partitions. Not persisted.
     pub(super) rebalances: u64,
     /// When a commit last lowered an offset, in ms since the Unix epoch. Not persisted.
@@ -218,6 +220,7 @@ impl Group {
             changed_topics: Vec::new(),
             retarget_at_ms: None,
             retarget_after_ms: 0,
+            votes: Default::default(),
             rebalances: 0,
             rewound_ms: None,
             inherited_ms: None,
@@ -249,12 +252,18 @@ impl Group {
         if let Some(instance) = &member.instance {
             self.instances.insert(Arc::clone(instance), slot);
         }
+        if let Some(assignor) = member.preferred {
+            self.votes[assignor as usize] += 1;
+        }
         self.members.insert(slot, member);
     }
 
     pub(super) fn take_member(&mut self, slot: Slot) -> Option<Member> {
         let member = self.members.remove(&slot)?;
         self.by_id.remove(&member.id);
+        if let Some(assignor) = member.preferred {
+            self.votes[assignor as usize] -= 1;
+        }
         if let Some(instance) = &member.instance {
             self.instances.remove(instance);
         }
@@ -264,6 +273,7 @@ impl Group {
     /// Removes all members and assignments.
     pub(super) fn clear_members(&mut self) {
         self.members.clear();
+        self.votes = Default::default();
         self.by_id.clear();
         self.instances.clear();
         self.holders.clear();

@@ -248,19 +248,13 @@ impl Group {
     /// Elects the assignor by vote on a join. Ties and unknown preferences, including those sent to
     /// an earlier coordinator, favor the current one.
     fn elect_assignor(&self, comes: Option<Assignor>, replaced: Option<Slot>) -> Assignor {
-        let others = self.members.iter();
-        let others = others.filter(|(slot, _)| Some(**slot) != replaced);
-        let preferences: Vec<Assignor> = others
-            .map(|(_, member)| member.preferred)
-            .chain([comes])
-            .map(|preference| preference.unwrap_or(self.assignor))
-            .collect();
-        let votes = |candidate: Assignor| {
-            preferences
-                .iter()
-                .filter(|preference| **preference == candidate)
-                .count()
-        };
+        let mut counts = self.votes;
+        counts[self.assignor as usize] += self.members.len() - self.votes.iter().sum::<usize>();
+        counts[comes.unwrap_or(self.assignor) as usize] += 1;
+        if let Some(old) = replaced.and_then(|slot| self.members.get(&slot)) {
+            counts[old.preferred.unwrap_or(self.assignor) as usize] -= 1;
+        }
+        let votes = |candidate: Assignor| counts[candidate as usize];
         let mut winner = self.assignor;
         for candidate in Assignor::ALL {
             if votes(candidate) > votes(winner) {

@@ -244,7 +244,7 @@ fn place(
         fitting.count() >= factor
     });
     let fits = fits.unwrap_or(|broker, _| broker.stays());
-    let mut placement = Placement::of(table, |id, broker| {
+    let mut placement = Placement::for_topic(table, topic, |id, broker| {
         exists(broker) && fits(broker, live.contains(&id))
     });
     let leads = |id: &i32| table.brokers().get(id).is_some_and(Broker::is_active);

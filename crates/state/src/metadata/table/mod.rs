@@ -240,6 +240,10 @@ impl Table {
         })
     }
 
+    pub(crate) fn topics_in_any_order(&self) -> impl Iterator<Item = &Arc<Topic>> {
+        self.topics.values()
+    }
+
     pub fn topic(&self, id: Uuid) -> Option<&Arc<Topic>> {
         self.topics.get(&id)
     }
