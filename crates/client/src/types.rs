@@ -104,7 +104,7 @@ pub struct BrokerStatus {
     /// have no coordinator.
     pub unreadable_group_partitions: Vec<i32>,
     /// The number of producers whose state was evicted early since startup, because a partition led
-    /// by this broker had too many producers. Their retries may write duplicates. The value is 0 if
+    /// by this broker had too many producers. They had been idle for 15 minutes. The value is 0 if
     /// the last eviction was over ten minutes ago.
     pub producers_evicted: i64,
     /// Why the running broker is not ready, such as a stuck thread.

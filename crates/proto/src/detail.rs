@@ -25,6 +25,8 @@ const fn plain<T: ToString + std::str::FromStr>(key: &'static str) -> Detail<T> 
 pub const LEADER_ID: Detail<i32> = plain("leader_id");
 /// The partition's Raft term.
 pub const LEADER_EPOCH: Detail<u64> = plain("leader_epoch");
+/// How long the response should be withheld from a client that retries only a few times.
+pub const HOLD_MS: Detail<u64> = plain("hold_ms");
 /// The broker that runs the coordinator.
 pub const COORDINATOR_ID: Detail<i32> = plain("coordinator_id");
 /// The kind of resource to which access was denied.

@@ -136,14 +136,6 @@ pub fn problems(view: &ClusterInfoResponse) -> Vec<Problem> {
         advice,
     );
 
-    let what = "evicted before `log.producer_expiry`: their retried batches will be duplicated";
-    let advice = "Spread producers over more partitions, reuse them for longer, or shorten `log.producer_expiry`.";
-    add(
-        sum(|state| state.producers_forgotten),
-        "producer",
-        what,
-        advice,
-    );
     add(
         view.under_replicated.into(),
         "partition",

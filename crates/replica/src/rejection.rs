@@ -48,7 +48,11 @@ pub enum Rejection {
         /// Whether this broker rejected the earlier batch. If not, that batch went to another
         /// broker or a closed connection.
         rejected_locally: bool,
+        /// Set if the client has retried the batch: the time after which no earlier one is awaited.
+        remaining_wait: Option<std::time::Duration>,
     },
+    /// The partition cannot remember another producer without forgetting one that may still retry.
+    TooManyProducers,
     /// The producer's transaction state on this partition does not allow the batch.
     Transaction(Box<BatchHeader>, TransactionFault),
     /// A copied batch does not begin at the end of the log.
@@ -109,6 +113,7 @@ impl Rejection {
             Rejection::NotLeader(_) | Rejection::Early { .. } | Rejection::Group(_) => true,
             Rejection::Released | Rejection::Poisoned(_) | Rejection::Stopping => true,
             Rejection::Loading | Rejection::TimeUnknown | Rejection::RoomUnknown => true,
+            Rejection::TooManyProducers => true,
             Rejection::Transaction(_, TransactionFault::Outside) => false,
             Rejection::Transaction(..) | Rejection::DiskFull(_) | Rejection::ReadOnly => true,
             Rejection::Sequence(..) | Rejection::Record(_) => false,

@@ -76,7 +76,8 @@ pub use crate::format::marker::{MARKER_LEN_MAX, Marker};
 pub use crate::format::membership::CONFIG_LEN_MAX;
 pub use crate::format::position::HardState;
 pub use crate::format::producers::{
-    BATCHES_TRACKED, PRODUCERS_MAX, ProducerView, SequenceCheck, TransactionState,
+    BATCHES_TRACKED, PRODUCERS_MAX, ProducerView, RECENT_PRODUCERS_MAX, RETRY_WINDOW_MS,
+    SequenceCheck, TransactionState,
 };
 pub use crate::format::tier::{EvictedSummary, ObjectId, TierPointer, TierState, TierUpdate};
 pub use crate::raft::boundary::{Boundary, SNAPSHOTS_MAX};

@@ -124,7 +124,7 @@ pub struct StoreStats {
     /// The number of failed compaction passes.
     pub compaction_failures: u64,
     /// The number of producers that leaders evicted since startup because a partition exceeded its
-    /// producer limit. An evicted producer's retries could be duplicated.
+    /// producer limit. They had been idle for longer than clients retry.
     pub producers_dropped: u64,
     /// The time of the last producer eviction in Unix milliseconds, if any.
     pub producer_dropped_ms: Option<i64>,

@@ -176,6 +176,9 @@ fn code(cause: &ApiError, version: i16) -> Code {
 
 /// The delay between a batch's arrival and its error response.
 fn rejection_delay(cause: &ApiError) -> Duration {
+    if let Some(ms) = cause.detail(detail::HOLD_MS) {
+        return Duration::from_millis(ms);
+    }
     // Ignore the retry delay of a stopping broker.
     let delay = cause
         .retry_after

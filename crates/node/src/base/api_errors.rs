@@ -101,12 +101,37 @@ pub(crate) fn transferring_leadership() -> ApiError {
 
 /// The error for a batch sent after one that must be resent. The delay is longer if this broker
 /// never saw the earlier batch.
-pub(crate) fn earlier_batch_missing(rejected_locally: bool) -> ApiError {
+pub(crate) fn earlier_batch_missing(
+    rejected_locally: bool,
+    remaining_wait: Option<Duration>,
+) -> ApiError {
     let message = "an earlier batch was rejected or is still in flight: resend both in order";
-    ApiError::new(Reason::NoLeader, message).with_retry_after(match rejected_locally {
+    let error = ApiError::new(Reason::NoLeader, message).with_retry_after(match rejected_locally {
         true => RETRY_AFTER_TRANSFER,
         false => RETRY_MISSING,
-    })
+    });
+    match remaining_wait {
+        Some(wait) => error.with_detail(
+            timberline_proto::detail::HOLD_MS,
+            wait.as_millis() as u64 + 1,
+        ),
+        None => error,
+    }
+}
+
+/// The error for a new producer of a partition that is full of recent ones.
+pub(crate) fn too_many_producers() -> ApiError {
+    use timberline_storage::{RECENT_PRODUCERS_MAX, RETRY_WINDOW_MS};
+    let message = format!(
+        "{RECENT_PRODUCERS_MAX} producers, which is the limit, have written to this partition in {} minutes; reuse producers, or spread them over more partitions",
+        RETRY_WINDOW_MS / 60_000
+    );
+    static LOG: std::sync::LazyLock<super::log_limiter::LogLimiter<()>> =
+        std::sync::LazyLock::new(Default::default);
+    if let Some(left_out) = LOG.due(()) {
+        tracing::warn!(left_out, "a write was refused: {message}");
+    }
+    ApiError::new(Reason::Overloaded, message)
 }
 
 /// Maps a batch validation error to a client error.

@@ -2400,7 +2400,7 @@ pub struct BrokerStatus {
     #[prost(int32, repeated, tag = "9")]
     pub unreadable_group_partitions: ::prost::alloc::vec::Vec<i32>,
     /// Number of producers evicted before `log.producer_expiry` since the broker started, because a
-    /// partition it led had too many producers. A retry by an evicted producer is written twice. 0 if
+    /// partition it led had too many producers. They had been idle for 15 minutes. 0 if
     /// the last eviction was over ten minutes ago.
     #[prost(int64, tag = "10")]
     pub producers_forgotten: i64,

@@ -186,15 +186,17 @@ impl<O: Host> Replica<O> {
         match check {
             SequenceCheck::Accept => {}
             // librdkafka stops after a sequence error. A gap is accepted once the producer has insisted on it.
-            SequenceCheck::OutOfOrder { .. } if self.may_have_lost_batches(&header, origin) => {
+            SequenceCheck::OutOfOrder { .. }
+                if self.may_have_lost_batches(&header, origin, context.now.ms) =>
+            {
                 if self.missing.earlier_may_arrive(&header, context.now.at) != Some(false) {
-                    return Err(self.early(&header));
+                    return Err(self.early(&header, context));
                 }
             }
             SequenceCheck::OutOfOrder { .. } | SequenceCheck::Unknown
                 if origin.is_pipelined() && self.may_be_early(&header, check, context) =>
             {
-                return Err(self.early(&header));
+                return Err(self.early(&header, context));
             }
             SequenceCheck::Unknown if origin.outlasts_producer_state(&header) => {}
             SequenceCheck::Duplicate {
@@ -223,6 +225,9 @@ impl<O: Host> Replica<O> {
             if context.host.is_read_only(&self.partition) {
                 return Err(Rejection::ReadOnly);
             }
+            if !log.has_room_for_producer(header.producer_id, now_ms) {
+                return Err(Rejection::TooManyProducers);
+            }
             self.check_transaction(&header, origin.transaction())?;
         }
         self.check_space(context)?;
@@ -242,10 +247,12 @@ impl<O: Host> Replica<O> {
         Ok(acked)
     }
 
-    fn early(&self, header: &BatchHeader) -> Rejection {
+    fn early(&self, header: &BatchHeader, context: &BurstContext<'_, O>) -> Rejection {
         RarePath::EarlyBatch.reach();
-        let rejected_locally = self.missing.follows_rejected(header);
-        Rejection::Early { rejected_locally }
+        Rejection::Early {
+            rejected_locally: self.missing.follows_rejected(header),
+            remaining_wait: self.missing.remaining_wait(header, context.now.at),
+        }
     }
 
     fn has_written_in_term(&self, header: &BatchHeader) -> bool {
@@ -256,10 +263,15 @@ impl<O: Host> Replica<O> {
     }
 
     /// Whether a power loss may have taken the last batches of a Kafka producer after they were acknowledged.
-    fn may_have_lost_batches(&self, header: &BatchHeader, origin: WriteOrigin) -> bool {
+    fn may_have_lost_batches(
+        &self,
+        header: &BatchHeader,
+        origin: WriteOrigin,
+        now_ms: i64,
+    ) -> bool {
         origin == WriteOrigin::Pipelined
             && !header.is_transactional()
-            && self.log().config().caches_writes
+            && self.log().possible_loss(now_ms).is_some()
             && !self.has_written_in_term(header)
     }
 
@@ -278,6 +290,9 @@ impl<O: Host> Replica<O> {
         }
         if let Some(may_arrive) = self.missing.earlier_may_arrive(header, context.now.at) {
             return may_arrive;
+        }
+        if is_unknown && !self.missing.is_new_leader(context.now.at) {
+            return false;
         }
         let log = self.log();
         // If the partition never had another replica, no other broker can have rejected a batch.

@@ -15,6 +15,8 @@ use timberline_record::BatchHeader;
 
 /// Time to wait for an earlier batch before checking against the log alone.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Clients refresh their metadata within this time, so none still writes to an earlier leader.
+const METADATA_AGE_MAX: Duration = Duration::from_mins(15);
 /// Age at which a rejection expires.
 const REJECTION_TTL: Duration = Duration::from_secs(60);
 /// Maximum tracked producers; the oldest is evicted first.
@@ -28,9 +30,12 @@ struct Rejected {
     since: Instant,
 }
 
-/// Rejected batches by producer ID.
 #[derive(Default)]
-pub(super) struct Missing(BTreeMap<i64, Rejected>);
+pub(super) struct Missing {
+    /// By producer ID.
+    rejected: BTreeMap<i64, Rejected>,
+    elected_at: Option<Instant>,
+}
 
 /// Whether one sequence precedes another, allowing for wraparound.
 fn is_before(sequence: i32, other: i32) -> bool {
@@ -46,7 +51,7 @@ impl Missing {
             first,
             since: now,
         };
-        match self.0.get_mut(&id) {
+        match self.rejected.get_mut(&id) {
             Some(known) if epoch < known.epoch => {}
             Some(known) if epoch == known.epoch && !known.is_expired(now) => {
                 if is_before(first, known.first) {
@@ -55,48 +60,69 @@ impl Missing {
             }
             Some(known) => *known = rejected,
             None => {
-                if self.0.len() >= PRODUCERS_MAX {
+                if self.rejected.len() >= PRODUCERS_MAX {
                     self.evict(now);
                 }
-                self.0.insert(id, rejected);
+                self.rejected.insert(id, rejected);
             }
         }
     }
 
     fn evict(&mut self, now: Instant) {
-        self.0.retain(|_, rejected| !rejected.is_expired(now));
-        let oldest = self.0.iter().min_by_key(|(_, rejected)| rejected.since);
+        self.rejected
+            .retain(|_, rejected| !rejected.is_expired(now));
+        let oldest = self
+            .rejected
+            .iter()
+            .min_by_key(|(_, rejected)| rejected.since);
         if let Some(id) = oldest.map(|(&id, _)| id)
-            && self.0.len() >= PRODUCERS_MAX
+            && self.rejected.len() >= PRODUCERS_MAX
         {
-            self.0.remove(&id);
+            self.rejected.remove(&id);
         }
     }
 
     /// Drops old rejections on election, since another leader may have written those batches.
     pub(super) fn begin_leading(&mut self, now: Instant) {
-        self.0
+        self.elected_at = Some(now);
+        self.rejected
             .retain(|_, rejected| now.duration_since(rejected.since) < RETRY_TIMEOUT);
     }
 
     /// Clears the producer's entry after a successful write.
     pub(super) fn written(&mut self, id: i64) {
-        if !self.0.is_empty() {
-            self.0.remove(&id);
+        if !self.rejected.is_empty() {
+            self.rejected.remove(&id);
         }
     }
 
     /// Whether this replica rejected an earlier batch.
     pub(super) fn follows_rejected(&self, batch: &BatchHeader) -> bool {
-        let rejected = self.0.get(&batch.producer_id);
+        let rejected = self.rejected.get(&batch.producer_id);
         rejected.is_some_and(|rejected| {
             rejected.epoch == batch.producer_epoch && rejected.first != batch.base_sequence
         })
     }
 
+    /// Whether a client may have sent its previous batch to an earlier leader.
+    pub(super) fn is_new_leader(&self, now: Instant) -> bool {
+        (self.elected_at).is_none_or(|at| now.duration_since(at) < METADATA_AGE_MAX)
+    }
+
+    /// If the client is retrying this batch without an earlier one: the rest of the wait. A response
+    /// after that time lets the next attempt succeed, however few retries the client has.
+    pub(super) fn remaining_wait(&self, batch: &BatchHeader, now: Instant) -> Option<Duration> {
+        let rejected = self.rejected.get(&batch.producer_id)?;
+        let is_retry =
+            (rejected.epoch, rejected.first) == (batch.producer_epoch, batch.base_sequence);
+        RETRY_TIMEOUT
+            .checked_sub(now.duration_since(rejected.since))
+            .filter(|_| is_retry)
+    }
+
     /// Whether an earlier batch may still arrive. `None` if no rejection is recorded.
     pub(super) fn earlier_may_arrive(&self, batch: &BatchHeader, now: Instant) -> Option<bool> {
-        let rejected = self.0.get(&batch.producer_id)?;
+        let rejected = self.rejected.get(&batch.producer_id)?;
         if rejected.epoch != batch.producer_epoch || rejected.is_expired(now) {
             return None;
         }
@@ -127,6 +153,18 @@ mod tests {
             base_sequence,
         };
         *builder.build(Some(stamp)).unwrap().header()
+    }
+
+    #[test]
+    fn only_a_new_leader_waits_and_a_retry_learns_for_how_long() {
+        let (mut missing, now) = (Missing::default(), Instant::now());
+        missing.begin_leading(now);
+        assert!(missing.is_new_leader(now) && !missing.is_new_leader(now + METADATA_AGE_MAX));
+        assert_eq!(missing.remaining_wait(&batch(7, 0, 5), now), None);
+        missing.record_rejection(&batch(7, 0, 5), now);
+        let wait =
+            |sequence| missing.remaining_wait(&batch(7, 0, sequence), now + RETRY_TIMEOUT / 4);
+        assert_eq!([wait(5), wait(6)], [Some(RETRY_TIMEOUT * 3 / 4), None]);
     }
 
     #[test]
@@ -186,7 +224,7 @@ mod tests {
         for id in 0..=PRODUCERS_MAX as i64 {
             missing.record_rejection(&batch(id, 0, 1), now + Duration::from_millis(id as u64));
         }
-        assert_eq!(missing.0.len(), PRODUCERS_MAX);
+        assert_eq!(missing.rejected.len(), PRODUCERS_MAX);
         assert_eq!(missing.earlier_may_arrive(&batch(0, 0, 2), now), None);
         let over = now + REJECTION_TTL + RETRY_TIMEOUT * 2;
         assert_eq!(missing.earlier_may_arrive(&batch(9, 0, 2), over), None);

@@ -26,9 +26,14 @@ pub(crate) use self::encoding::has_transactions;
 
 /// The number of recent batches tracked per producer.
 pub const BATCHES_TRACKED: usize = 5;
-/// Maximum producers tracked per partition, and maximum open transactions. The longest-idle
-/// producer is evicted first.
+/// Above this number of producers, a partition evicts those that can no longer retry, longest idle
+/// first. Also the maximum number of open transactions.
 pub const PRODUCERS_MAX: usize = 10_000;
+/// How long after a write its producer may retry it: three times the longest default timeout of a
+/// Kafka client.
+pub const RETRY_WINDOW_MS: i64 = 15 * 60_000;
+/// A leader refuses further producers while this many may still retry.
+pub const RECENT_PRODUCERS_MAX: usize = 100_000;
 
 /// The result of checking a batch's producer epoch and sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -502,7 +507,7 @@ impl Producers {
         }
         let after = producer.sort_key();
         self.reindex(write.id, before, after);
-        let idle_since_ms = self.evict_if_full()?;
+        let idle_since_ms = self.evict_if_full(after.last_ms)?;
         Some(after.last_ms.saturating_sub(idle_since_ms))
     }
 
@@ -518,16 +523,29 @@ impl Producers {
         let before = self.map.insert(write.id, Arc::clone(producer));
         let before = before.map_or(after, |before| before.sort_key());
         self.reindex(write.id, before, after);
-        self.evict_if_full();
+        self.evict_if_full(after.last_ms);
     }
 
     /// Evicts one producer if the limit is exceeded, and returns its last write time in ms.
-    fn evict_if_full(&mut self) -> Option<i64> {
-        if self.idle.len() <= PRODUCERS_MAX.saturating_sub(self.open.len()) {
+    fn evict_if_full(&mut self, now_ms: i64) -> Option<i64> {
+        if self.map.len() <= PRODUCERS_MAX || !self.can_evict(now_ms) {
             return None;
         }
         let (last_ms, id) = self.idle.pop_first()?;
         self.map.remove(&id).map(|_| last_ms)
+    }
+
+    fn can_evict(&self, now_ms: i64) -> bool {
+        let oldest = self.idle.first();
+        oldest.is_some_and(|(last_ms, _)| now_ms.saturating_sub(*last_ms) > RETRY_WINDOW_MS)
+    }
+
+    /// Whether a write of this producer keeps the state within its bound.
+    pub(crate) fn has_room_for(&self, id: i64, now_ms: i64) -> bool {
+        self.map.len() < RECENT_PRODUCERS_MAX
+            || id < 0
+            || self.map.contains_key(&id)
+            || self.can_evict(now_ms)
     }
 
     /// Expires producers that have no open transaction and last wrote before `before_ms`. Returns
@@ -635,12 +653,27 @@ mod tests {
             assert_eq!(all.apply(&write(id, 0, 1 + id as u64, id)), None);
         }
         // The first producer writes again, so the second is evicted.
-        assert_eq!(all.apply(&write(0, 1, 20_000, 20_000)), None);
-        assert_eq!(all.apply(&write(-5, 0, 20_001, 20_001)), Some(20_000));
+        let later = RETRY_WINDOW_MS + 20_000;
+        assert_eq!(all.apply(&write(0, 1, 20_000, later)), None);
+        assert_eq!(all.apply(&write(-5, 0, 20_001, later + 1)), Some(later));
         assert!(all.map.contains_key(&0) && !all.map.contains_key(&1));
-        assert!(all.expire(20_000) && !all.expire(20_000));
+        assert!(all.expire(later) && !all.expire(later));
         assert_eq!(all.map.keys().copied().collect::<Vec<_>>(), [-5, 0]);
         assert_eq!(all.idle.len(), 2);
+    }
+
+    #[test]
+    fn a_producer_that_may_retry_is_kept_and_further_ones_are_refused() {
+        let (mut all, count) = (Producers::default(), RECENT_PRODUCERS_MAX as i64);
+        for id in 0..count {
+            assert!(all.has_room_for(id, 0));
+            assert_eq!(all.apply(&write(id, 0, 1 + id as u64, 0)), None);
+        }
+        assert!(!all.has_room_for(count, RETRY_WINDOW_MS));
+        assert!(all.has_room_for(0, 0) && all.has_room_for(-1, 0));
+        assert!(all.has_room_for(count, RETRY_WINDOW_MS + 1));
+        all.apply(&write(count, 0, 200_000, RETRY_WINDOW_MS + 1));
+        assert_eq!(all.map.len(), RECENT_PRODUCERS_MAX);
     }
 
     #[test]
@@ -797,11 +830,11 @@ mod tests {
             all.apply(&in_transaction(write(id, 0, 1 + id as u64, id)));
         }
         assert!(!all.may_open());
-        // A producer without a transaction is evicted immediately.
-        all.apply(&write(-5, 0, 20_001, 20_001));
+        // Open transactions are never evicted.
+        all.apply(&write(-5, 0, 20_001, 2 * RETRY_WINDOW_MS));
         assert_eq!(
             (all.map.len(), all.open.len()),
-            (PRODUCERS_MAX, PRODUCERS_MAX)
+            (PRODUCERS_MAX + 1, PRODUCERS_MAX)
         );
     }
 }

@@ -113,6 +113,11 @@ impl RaftLog {
         self.state.lock().producers.latest.check(batch)
     }
 
+    /// Whether the producer's state can be kept without evicting one that may still retry.
+    pub fn has_room_for_producer(&self, id: i64, now_ms: i64) -> bool {
+        id < 0 || self.state.lock().producers.latest.has_room_for(id, now_ms)
+    }
+
     /// Returns the entry index of the producer's last batch in this epoch, if it is still tracked.
     pub fn last_of_producer(&self, id: i64, epoch: i16) -> Option<u64> {
         self.state.lock().producers.latest.last_entry(id, epoch)

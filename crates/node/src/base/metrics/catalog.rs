@@ -154,7 +154,7 @@ metrics! {
     POOL_SIZE: Gauge "timberline_segment_pool_bytes" [] Broker ("1") "Bytes of deleted segments that are waiting for reuse or being freed.";
     SEGMENTS_REUSED: Counter "timberline_segments_reused_total" [] Broker ("1") "Segments created by reusing a deleted segment's file.";
     PRODUCERS_EVICTED: Counter "timberline_producers_evicted_total" [] Broker ("1")
-        "Producers evicted before `log.producer_expiry` from partitions that this broker leads, because of the limit of 10,000 per partition. Their retried batches are not deduplicated.";
+        "Producers evicted before `log.producer_expiry` from partitions that this broker leads, because the partition had more than 10,000 and they had been idle for 15 minutes.";
 
     // Compaction.
     COMPACTION_DIRTY: Gauge "timberline_compaction_dirty_bytes" [] Broker ("1") "Uncompacted bytes in this broker's replicas of compacted topics.";

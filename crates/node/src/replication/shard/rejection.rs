@@ -22,9 +22,11 @@ pub(super) fn rejection_error(
         Rejection::NotLeader(leadership) => not_leader(Some(leadership)),
         Rejection::Sequence(header, check) => sequence_error(&header, check),
         Rejection::Transaction(header, fault) => transaction_error(&header, fault),
-        Rejection::Early { rejected_locally } => {
-            api_errors::earlier_batch_missing(rejected_locally)
-        }
+        Rejection::Early {
+            rejected_locally,
+            remaining_wait,
+        } => api_errors::earlier_batch_missing(rejected_locally, remaining_wait),
+        Rejection::TooManyProducers => api_errors::too_many_producers(),
         Rejection::DiskFull(brokers) => api_errors::disks_full(&brokers),
         Rejection::ReadOnly => role::read_only(&topology.role.load()),
         Rejection::Loading => api_errors::loading(),

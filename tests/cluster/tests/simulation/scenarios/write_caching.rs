@@ -7,7 +7,7 @@ use timberline_client::{
     TransactionOptions,
 };
 use timberline_test_cluster::simulation::{self, elapsed};
-use timberline_test_cluster::{Cluster, once, put, until};
+use timberline_test_cluster::{Cluster, kafka, once, put, streams::batch, until};
 use tokio::time::sleep;
 
 const SYNC: Duration = Duration::from_millis(200);
@@ -171,6 +171,35 @@ async fn after_a_power_loss_of_all_brokers_health_names_the_offset() {
             crash(&mut cluster, &[]).await;
             cluster.start_all().await;
         }
+        crash(&mut cluster, &[]).await;
+    }
+}
+
+#[apply(scenario!)]
+async fn a_sequence_gap_is_accepted_only_after_a_possible_loss() {
+    const OUT_OF_ORDER: i16 = 45;
+    for (lose_power, expected) in [(&[][..], OUT_OF_ORDER), (&[1], 0)] {
+        let mut cluster = start(1).await;
+        let send = async |cluster: &Cluster, sequence| {
+            let mut client =
+                kafka::Client::connect(cluster.at(1).broker().kafka_addr().unwrap()).await;
+            let is_final = |code: &i16| [0, OUT_OF_ORDER].contains(code);
+            until("a final response", async || {
+                Some(
+                    client
+                        .put("cached", batch(&["v"], Some((7, 0, sequence))))
+                        .await
+                        .0,
+                )
+                .filter(is_final)
+            })
+            .await
+        };
+        assert_eq!(send(&cluster, 0).await, 0);
+        sleep(Duration::from_secs(5)).await;
+        crash(&mut cluster, lose_power).await;
+        cluster.start_all().await;
+        assert_eq!(send(&cluster, 5).await, expected, "{lose_power:?}");
         crash(&mut cluster, &[]).await;
     }
 }
