@@ -8,6 +8,9 @@ use timberline_proto::error::ApiError;
 
 use crate::config::AccessMode;
 
+/// A longer name of a login is ignored.
+const LOGIN_NAME_MAX: usize = 64;
+
 /// Parses the user and password from a `Basic …` header value (RFC 7617).
 fn basic(value: &[u8]) -> Option<(String, String)> {
     let (scheme, rest) = value.split_at_checked(6)?;
@@ -37,6 +40,15 @@ pub(crate) fn is_browser(headers: &HeaderMap) -> bool {
     agent.starts_with("Mozilla/") && !agent.contains("PowerShell/")
 }
 
+/// Whether a web page may have made the request. A page can choose the user agent in some browsers,
+/// but not the other headers.
+pub(crate) fn is_from_page(headers: &HeaderMap) -> bool {
+    is_browser(headers)
+        || [header::ORIGIN, header::REFERER]
+            .iter()
+            .any(|name| headers.contains_key(name))
+}
+
 /// Authenticates the caller if the request has credentials.
 ///
 /// # Errors
@@ -59,7 +71,16 @@ pub(crate) async fn log_in(session: &Session, headers: &HeaderMap) -> Result<(),
     let required = mode == AccessMode::Enforce;
     let logged_in = match (basic(value.as_bytes()), bearer(value.as_bytes())) {
         (Some((user, password)), _) => session.log_in(&user, &password, required).await,
-        (None, Some(token)) => session.log_in_by_token(token, required).await.map(drop),
+        (None, Some(token)) => {
+            let name = headers.get(timberline_proto::LOGIN_HEADER);
+            let name = name
+                .and_then(|name| name.to_str().ok())
+                .filter(|name| name.len() <= LOGIN_NAME_MAX);
+            session
+                .log_in_by_token(token, name, required)
+                .await
+                .map(drop)
+        }
         _ => Err(session.reject_login(
             "`authorization` must be `Basic` with user and password, or `Bearer` with a token",
         )),

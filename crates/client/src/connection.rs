@@ -65,6 +65,8 @@ pub(crate) struct Connection {
     rejection: Rejection,
     /// The `authorization` header sent with every request.
     authorization: Arc<Mutex<Option<http::HeaderValue>>>,
+    /// Lets a renewed token reach the open streams through a proxy. Set for a token provider.
+    login_name: Option<http::HeaderValue>,
     /// The task that renews the token. Dropping the set ends it.
     _renewal: Option<Arc<JoinSet<()>>>,
     /// The `user-agent` header, which identifies the client in broker logs.
@@ -139,6 +141,7 @@ impl Connection {
             traffic,
             rejection,
             authorization: Arc::default(),
+            login_name: None,
             _renewal: None,
             user_agent: http::HeaderValue::try_from(user_agent(options)).ok(),
         };
@@ -153,6 +156,7 @@ impl Connection {
             self.authorize(login.authorization());
             return Ok(());
         };
+        self.login_name = http::HeaderValue::try_from(uuid::Uuid::new_v4().to_string()).ok();
         let token = tokens.log_in(|token| self.present(token, timeout)).await?;
         self.authorize(token.authorization());
         let mut renewal = JoinSet::new();
@@ -331,6 +335,9 @@ impl tower_service::Service<http::Request<Body>> for Connection {
         let headers = request.headers_mut();
         if let Some(login) = self.authorization.lock().clone() {
             headers.insert(http::header::AUTHORIZATION, login);
+        }
+        if let Some(name) = &self.login_name {
+            headers.insert(timberline_proto::LOGIN_HEADER, name.clone());
         }
         if let Some(software) = &self.user_agent {
             headers.insert(http::header::USER_AGENT, software.clone());

@@ -12,6 +12,7 @@ pub mod detail;
 pub mod error;
 pub mod health;
 pub mod internal_topics;
+pub mod items;
 pub mod levels;
 pub mod pieces;
 pub mod procedures;
@@ -42,3 +43,7 @@ pub use tonic_types::pb::FILE_DESCRIPTOR_SET as ERROR_DESCRIPTORS;
 
 /// The encoded `FileDescriptorSet` of the API for clients, for server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
+
+/// The metadata with which a client gives its calls a random name. A call with a newer token extends the
+/// login of the open streams that have its name, also if a proxy gives it another connection.
+pub const LOGIN_HEADER: &str = "timberline-login";

@@ -1,11 +1,18 @@
 //! Authenticates calls. When authentication is required, only health checks are exempt.
 
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
+use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
+use futures::future::BoxFuture;
+use http::HeaderMap;
+use http_body::Frame;
 use timberline_node::{Caller, Flow, Node, Origin, Session};
+use timberline_proto::error::ApiError;
 
 use crate::busy::BusyTime;
 use crate::login;
@@ -32,5 +39,43 @@ pub(super) async fn authenticate(
     let busy = BusyTime::default();
     let response = busy.measure(next.run(request)).await;
     busy.charge(&session, "");
-    response
+    match session.token_expiry() {
+        None => response,
+        Some(expiry) => {
+            let expiry = Box::pin(expiry);
+            response.map(|body| Body::new(UntilExpiry(Some((body, expiry)))))
+        }
+    }
+}
+
+/// A response that ends with an error when the caller's token expires, even if its stream is idle.
+struct UntilExpiry(Option<(Body, BoxFuture<'static, ApiError>)>);
+
+impl HttpBody for UntilExpiry {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let Some((body, expiry)) = &mut self.0 else {
+            return Poll::Ready(None);
+        };
+        let Poll::Ready(error) = expiry.as_mut().poll(context) else {
+            return Pin::new(body).poll_frame(context);
+        };
+        self.0 = None;
+        let mut trailers = HeaderMap::new();
+        let added = error.to_status().add_header(&mut trailers);
+        Poll::Ready(Some(
+            added
+                .map(|()| Frame::trailers(trailers))
+                .map_err(axum::Error::new),
+        ))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.as_ref().is_none_or(|(body, _)| body.is_end_stream())
+    }
 }

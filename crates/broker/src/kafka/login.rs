@@ -157,6 +157,6 @@ async fn token(client: &Client, received: &[u8]) -> Result<i64, ApiError> {
     let malformed = || ApiError::new(Reason::Unauthenticated, "malformed authentication message");
     client
         .session
-        .log_in_by_token(token.ok_or_else(malformed)?.trim(), true)
+        .log_in_by_token(token.ok_or_else(malformed)?.trim(), None, true)
         .await
 }

@@ -125,6 +125,10 @@ async fn streams_outlast_their_tokens_and_a_failing_provider() {
     let mut member = join(&steady, "steady").await;
     let mut recovering = join(&interrupted, "interrupted").await;
     let mut control = join(&fixed, "fixed").await;
+    let options = ConsumerOptions::default();
+    let mut reader = fixed.consumer(options).await.unwrap();
+    reader.assign("t", 0, Position::Earliest).await.unwrap();
+    assert_eq!(in_time(reader.recv()).await.unwrap().offset, 0);
     let (outages, mut membership) = (member.outages(), member.membership());
     membership.mark_unchanged();
 
@@ -132,6 +136,8 @@ async fn streams_outlast_their_tokens_and_a_failing_provider() {
     tokio::time::sleep(ACCEPTED_FOR + Duration::from_secs(1)).await;
     assert_eq!(send().await.unwrap().offset, 1);
     let expired = in_time(control.recv()).await.unwrap_err();
+    assert_eq!(expired.reason(), Some(Reason::Unauthenticated));
+    let expired = in_time(reader.recv()).await.unwrap_err();
     assert_eq!(expired.reason(), Some(Reason::Unauthenticated));
     assert_eq!(in_time(member.recv()).await.unwrap().offset, 1);
     member.commit().await.unwrap();

@@ -21,7 +21,7 @@ use self::tokens::Tokens;
 use crate::Error;
 use crate::base::clock;
 use crate::base::config::{AccessMode, BrokerConfig};
-use crate::base::connection_login::TokenLogin;
+use crate::base::connection_login::{NamedLogins, TokenLogin};
 use crate::base::lifecycle::Lifecycle;
 use crate::base::password_login::PasswordLogin;
 
@@ -75,6 +75,7 @@ pub(crate) struct AccessControl {
     pub(crate) audit: Audit,
     pub(crate) throttles: Throttles,
     pub(crate) tokens: Option<Tokens>,
+    pub(crate) named_logins: NamedLogins,
 }
 
 /// The error for an unauthenticated caller.
@@ -104,6 +105,7 @@ impl AccessControl {
             audit: Audit::open(access.audit_file.0.as_deref(), lifecycle)?,
             throttles: Throttles::default(),
             tokens: Tokens::load(access)?,
+            named_logins: NamedLogins::default(),
         })
     }
 

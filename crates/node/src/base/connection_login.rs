@@ -2,10 +2,12 @@
 //!
 //! A call is never authenticated by an earlier one: it must present valid credentials itself.
 
-use std::sync::Arc;
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwapOption;
+use timberline_runtime::sync::Mutex;
 
 use super::password_login::PasswordLogin;
 
@@ -34,7 +36,35 @@ impl TokenLogin {
     }
 
     pub(crate) fn is_valid(&self, now_ms: i64) -> bool {
-        now_ms < self.until_ms.load(Ordering::Relaxed)
+        now_ms < self.until_ms()
+    }
+
+    pub(crate) fn until_ms(&self) -> i64 {
+        self.until_ms.load(Ordering::Relaxed)
+    }
+}
+
+/// The logins of calls that name them. Behind a proxy, a client's calls arrive on any connection.
+#[derive(Default)]
+pub(crate) struct NamedLogins(Mutex<HashMap<(String, String), Weak<TokenLogin>>>);
+
+impl NamedLogins {
+    /// Like [`ConnectionLogin::with_token`], for the user's calls with this name.
+    pub(crate) fn with_token(&self, user: &str, name: &str, until_ms: i64) -> Arc<TokenLogin> {
+        let mut all = self.0.lock();
+        // Before the map grows, so that the cost is constant for each call.
+        if all.len() == all.capacity() {
+            all.retain(|_, login| login.strong_count() > 0);
+            let in_use = all.len();
+            all.reserve(in_use);
+        }
+        let known = all.entry((user.to_owned(), name.to_owned())).or_default();
+        let login = known
+            .upgrade()
+            .unwrap_or_else(|| TokenLogin::new(user, until_ms));
+        login.until_ms.fetch_max(until_ms, Ordering::Relaxed);
+        *known = Arc::downgrade(&login);
+        login
     }
 }
 
@@ -57,6 +87,20 @@ impl ConnectionLogin {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_token_of_the_same_user_and_name_extends_a_named_login() {
+        let logins = NamedLogins::default();
+        let stream = logins.with_token("ann", "a", 10);
+        for number in 0..1000 {
+            logins.with_token("ann", &number.to_string(), 30);
+        }
+        logins.with_token("bob", "a", 30);
+        assert_eq!(stream.until_ms(), 10);
+        logins.with_token("ann", "a", 20);
+        assert_eq!(stream.until_ms(), 20);
+        assert!(logins.0.lock().len() < 10);
+    }
 
     #[test]
     fn only_a_token_of_the_same_user_and_connection_extends_a_login() {

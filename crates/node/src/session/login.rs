@@ -155,11 +155,17 @@ impl Session {
         }
     }
 
-    /// Authenticates with a signed token. Returns its remaining lifetime in milliseconds.
+    /// Authenticates with a signed token. Returns its remaining lifetime in milliseconds. The token
+    /// also extends the login of the user's open calls with this `name`, or else on this connection.
     ///
     /// # Errors
     /// `UNAUTHENTICATED`, after a delay.
-    pub async fn log_in_by_token(&self, token: &str, required: bool) -> Result<i64, ApiError> {
+    pub async fn log_in_by_token(
+        &self,
+        token: &str,
+        name: Option<&str>,
+        required: bool,
+    ) -> Result<i64, ApiError> {
         let Some(tokens) = &self.node.access.tokens else {
             return Err(self.reject_now("", "token authentication is not configured", required));
         };
@@ -170,9 +176,12 @@ impl Session {
             Ok(bearer) => {
                 // Allow the same clock skew as the token check.
                 let until_ms = (bearer.until_s + LEEWAY_S).saturating_mul(1000);
-                let login = match &self.caller.connection_login {
-                    Some(connection) => connection.with_token(&bearer.user, until_ms),
-                    None => TokenLogin::new(&bearer.user, until_ms),
+                let login = match (name, &self.caller.connection_login) {
+                    (Some(name), _) => {
+                        (self.node.access.named_logins).with_token(&bearer.user, name, until_ms)
+                    }
+                    (None, Some(connection)) => connection.with_token(&bearer.user, until_ms),
+                    (None, None) => TokenLogin::new(&bearer.user, until_ms),
                 };
                 self.set_user(&bearer.user, Validity::UntilExpiry(login))?;
                 Ok((bearer.until_s.saturating_mul(1000) - clock::now_ms()).max(1))
@@ -181,6 +190,27 @@ impl Session {
                 .reject_after_delay("", &reason.to_string(), required)
                 .await),
         }
+    }
+
+    /// If the caller has a token and needs one: a future for the error at the end of its login.
+    pub fn token_expiry(&self) -> Option<impl Future<Output = ApiError> + Send + use<>> {
+        /// The wall clock can be adjusted during a sleep.
+        const SLEEP_MS_MAX: i64 = 10_000;
+        let user = self
+            .caller
+            .user()
+            .filter(|_| self.node.access.is_enforced())?;
+        let Validity::UntilExpiry(login) = user.validity.clone() else {
+            return None;
+        };
+        let session = self.clone();
+        Some(async move {
+            while let left @ 1.. = login.until_ms().saturating_sub(clock::now_ms()) {
+                let left = left.min(SLEEP_MS_MAX).unsigned_abs();
+                tokio::time::sleep(std::time::Duration::from_millis(left)).await;
+            }
+            session.reject_login("the token has expired")
+        })
     }
 
     /// # Errors
