@@ -28,6 +28,16 @@ pub(crate) fn fit_into_memory(config: &mut BrokerConfig, warnings: &Warnings) {
     warnings.set(WarningSubject::Memory, text);
 }
 
+/// Bounds the batches that are decompressed at a time: two for each processor, in at most a quarter
+/// of the container's memory.
+pub(crate) fn bound_decompression(config: &BrokerConfig) {
+    let batch_bytes = config.limits.decompressed_bytes_max.as_usize();
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let share = memory_limit().map_or(usize::MAX, |memory| (memory / 4) as usize);
+    let bytes = share.min(2 * processors * batch_bytes);
+    timberline_record::set_decompression_budget(bytes, batch_bytes, timberline_runtime::may_block);
+}
+
 /// Warns about restrictive resource limits on this process.
 pub(crate) fn check_limits(warnings: &Warnings) {
     let limit = |resource| getrlimit(resource).current.map(ByteSize);

@@ -26,6 +26,7 @@ mod host;
 mod http;
 mod kafka;
 mod login;
+mod refusals;
 mod registry;
 mod rest;
 mod unused_keys;

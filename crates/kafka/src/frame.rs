@@ -143,11 +143,16 @@ pub fn read_response<R: Request>(frame: Bytes, version: i16) -> Result<(i32, R::
 /// # Errors
 /// [`Error`].
 pub fn read_request<R: Request>(message: Bytes, version: i16) -> Result<R, Error> {
-    R::read(&mut Input::new(
-        message,
-        version,
-        R::API.is_flexible(version),
-    ))
+    read_measured(message, version).map(|(request, _)| request)
+}
+
+/// Like [`read_request`], and also returns the memory of the request's arrays.
+///
+/// # Errors
+/// [`Error`].
+pub fn read_measured<R: Request>(message: Bytes, version: i16) -> Result<(R, usize), Error> {
+    let mut input = Input::new(message, version, R::API.is_flexible(version));
+    Ok((R::read(&mut input)?, input.allocated()))
 }
 
 fn with_length(output: Output) -> Vec<Bytes> {

@@ -6,10 +6,10 @@
 
 use std::marker::PhantomData;
 
+use bytes::Buf;
 use prost::Message;
 use tonic::Status;
-use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
-use tonic_prost::ProstDecoder;
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 /// Initial size of each of a stream's two buffers. They grow to fit each message.
 const INITIAL_BUFFER_BYTES: usize = 256;
@@ -38,14 +38,14 @@ where
     type Encode = T;
     type Decode = U;
     type Encoder = SizedEncoder<T>;
-    type Decoder = ProstDecoder<U>;
+    type Decoder = CountingDecoder<U>;
 
     fn encoder(&mut self) -> SizedEncoder<T> {
         SizedEncoder(PhantomData)
     }
 
-    fn decoder(&mut self) -> ProstDecoder<U> {
-        ProstDecoder::new(buffers())
+    fn decoder(&mut self) -> CountingDecoder<U> {
+        CountingDecoder(PhantomData)
     }
 }
 
@@ -65,5 +65,22 @@ impl<T: Message> Encoder for SizedEncoder<T> {
         buf.reserve(item.encoded_len());
         item.encode_raw(buf);
         Ok(())
+    }
+}
+
+/// A decoder that counts the items of a request first.
+#[derive(Debug)]
+pub struct CountingDecoder<U>(PhantomData<U>);
+
+impl<U: Message + Default> Decoder for CountingDecoder<U> {
+    type Item = U;
+    type Error = Status;
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
+    }
+
+    fn decode(&mut self, buf: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+        crate::items::decode(buf.copy_to_bytes(buf.remaining())).map(Some)
     }
 }

@@ -59,6 +59,6 @@ pub const LEADER_RACKS_LEVEL: u32 = 20;
 /// The level from which a cluster can have or be a standby.
 pub const STANDBY_LEVEL: u32 = 21;
 
-/// The level from which the defaults for topics can be changed at run time, and a restore records the
-/// ages of the records that it replays.
+/// The level from which the defaults for topics can be changed at run time, a restore records the
+/// ages of the records that it replays, and a record can have more than 4,096 headers.
 pub const TOPIC_DEFAULTS_LEVEL: u32 = 22;

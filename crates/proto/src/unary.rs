@@ -9,6 +9,7 @@ use tonic::server::UnaryService;
 use tonic::{Request, Response, Status};
 
 use crate::codec::buffers;
+use crate::items::{decode, decode_measured, measure, reserve};
 
 /// A message of any type.
 pub(crate) struct Outgoing(Box<dyn FnOnce(&mut EncodeBuf<'_>) + Send + Sync>);
@@ -20,11 +21,6 @@ impl Outgoing {
             message.encode_raw(buffer);
         }))
     }
-}
-
-/// Fails as tonic's own decoder does.
-fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
-    M::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }
 
 pub(crate) fn decode_response<M: Message + Default>(
@@ -85,18 +81,26 @@ type ResponseFuture = BoxFuture<Response<Outgoing>, Status>;
 pub(crate) struct Method(Box<dyn FnMut(Request<Bytes>) -> ResponseFuture + Send>);
 
 impl Method {
-    pub(crate) fn new<M, S>(mut method: S) -> Method
+    pub(crate) fn new<M, S>(method: S) -> Method
     where
-        M: Message + Default,
+        M: Message + Default + 'static,
         S: UnaryService<M, Response: Message + 'static, Future: Send + 'static> + Send + 'static,
     {
+        let mut unused = Some(method);
         Method(Box::new(move |request| {
-            let (metadata, extensions, bytes) = request.into_parts();
-            let call = match decode(bytes) {
-                Ok(message) => method.call(Request::from_parts(metadata, extensions, message)),
-                Err(status) => return Box::pin(std::future::ready(Err(status))),
-            };
-            Box::pin(async move { Ok(call.await?.map(Outgoing::new)) })
+            let method = unused.take();
+            Box::pin(async move {
+                let mut method =
+                    method.ok_or_else(|| Status::internal("a method serves one call"))?;
+                let (metadata, extensions, bytes) = request.into_parts();
+                let _memory = reserve(measure(std::any::type_name::<M>(), &bytes)?).await;
+                let call = method.call(Request::from_parts(
+                    metadata,
+                    extensions,
+                    decode_measured(bytes)?,
+                ));
+                Ok(call.await?.map(Outgoing::new))
+            })
         }))
     }
 }

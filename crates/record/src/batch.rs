@@ -2,6 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
+use crate::budget::Reservation;
 use crate::header::{BATCH_HEADER_LEN, UNCHECKED_LEN};
 use crate::{
     BatchHeader, Codec, Error, Limits, NO_PRODUCER_ID, Offset, RecordFlaw, Records, Result,
@@ -189,7 +190,7 @@ impl Batch {
         self.verify_crc()?;
         match self.header.codec() {
             Codec::None => self.inspect_records(&self.bytes[BATCH_HEADER_LEN..], limits),
-            _ => self.inspect_records(&self.decompressed(limits)?, limits),
+            _ => self.inspect_records(&self.decompressed(limits)?.0, limits),
         }
     }
 
@@ -244,16 +245,20 @@ impl Batch {
     /// The compressed data is corrupt or too large, or there are too many records.
     pub fn records(&self, limits: &Limits) -> Result<Records> {
         self.check_counts(limits)?;
-        let data = match self.header.codec() {
-            Codec::None => self.body(),
-            // An emptied batch may declare a codec but have no body.
-            _ if self.header.body_len() == 0 => Bytes::new(),
-            _ => Bytes::from(self.decompressed(limits)?),
-        };
-        Ok(Records::new(data, self.header, *limits))
+        // An emptied batch may declare a codec but have no body.
+        if self.header.codec() == Codec::None || self.header.body_len() == 0 {
+            return Ok(Records::new(
+                self.body(),
+                self.header,
+                *limits,
+                Reservation::default(),
+            ));
+        }
+        let (data, reservation) = self.decompressed(limits)?;
+        Ok(Records::new(data.into(), self.header, *limits, reservation))
     }
 
-    fn decompressed(&self, limits: &Limits) -> Result<Vec<u8>> {
+    fn decompressed(&self, limits: &Limits) -> Result<(Vec<u8>, Reservation)> {
         let body = &self.bytes[BATCH_HEADER_LEN..];
         self.header
             .codec()

@@ -29,6 +29,8 @@ impl IndexedBatch {
             codec if codec == Codec::None || body.is_empty() => body,
             codec => codec
                 .decompress(&body, limits.max_decompressed_bytes)?
+                // The owner of an index bounds its memory.
+                .0
                 .into(),
         };
         let (mut positions, mut at) = (Vec::new(), 0);

@@ -34,6 +34,7 @@
 
 mod ages;
 mod batch;
+mod budget;
 mod builder;
 mod codec;
 mod crc;
@@ -52,6 +53,7 @@ mod walk;
 
 pub use ages::Ages;
 pub use batch::{Batch, Inspection};
+pub use budget::set_decompression_budget;
 pub use builder::{BatchBuilder, BatchOptions};
 pub use codec::Codec;
 pub use crc::crc32c;

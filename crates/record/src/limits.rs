@@ -38,8 +38,8 @@ impl Limits {
     /// The default limit on decompressed size: 32 MiB, which is 32 times the default batch limit
     /// and far more than real batches need.
     pub const DEFAULT_MAX_DECOMPRESSED_BYTES: usize = 32 << 20;
-    /// The default limit on headers per record.
-    pub const DEFAULT_MAX_HEADERS_PER_RECORD: usize = 4_096;
+    /// The default limit on headers per record: twice as many as fit into a batch of the default size.
+    pub const DEFAULT_MAX_HEADERS_PER_RECORD: usize = 1 << 20;
 }
 
 impl Default for Limits {

@@ -4,6 +4,7 @@ use std::iter::FusedIterator;
 
 use bytes::Bytes;
 
+use crate::budget::Reservation;
 use crate::varint::Reader;
 use crate::{BatchHeader, Error, Limits, Offset, RecordFlaw, Result, TimestampMs, TimestampType};
 use crate::{header, walk};
@@ -59,11 +60,17 @@ pub struct Records {
     done: bool,
     header: BatchHeader,
     limits: Limits,
+    _reservation: Reservation,
 }
 
 impl Records {
     /// Creates an iterator over `data`, the decompressed body of the batch with `header`.
-    pub(crate) fn new(data: Bytes, header: BatchHeader, limits: Limits) -> Records {
+    pub(crate) fn new(
+        data: Bytes,
+        header: BatchHeader,
+        limits: Limits,
+        reservation: Reservation,
+    ) -> Records {
         Records {
             data,
             at: 0,
@@ -73,6 +80,7 @@ impl Records {
             done: false,
             header,
             limits,
+            _reservation: reservation,
         }
     }
 

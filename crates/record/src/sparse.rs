@@ -7,6 +7,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
+use crate::budget::Reservation;
 use crate::builder::finish;
 use crate::header::CODEC_MASK;
 use crate::{
@@ -38,6 +39,7 @@ pub struct RecordRef<'a> {
 pub struct Unpacked<'a> {
     header: BatchHeader,
     records: Cow<'a, [u8]>,
+    _reservation: Reservation,
 }
 
 /// The result of [`Unpacked::retain`].
@@ -59,12 +61,21 @@ impl<'a> Unpacked<'a> {
     pub fn of(batch: &'a [u8]) -> Result<Unpacked<'a>> {
         let header = BatchHeader::decode(batch)?;
         let body = &batch[BATCH_HEADER_LEN..];
-        let records = match header.codec() {
-            Codec::None => Cow::Borrowed(body),
-            _ if body.is_empty() => Cow::Borrowed(body),
-            codec => Cow::Owned(codec.decompress(body, Limits::stored().max_decompressed_bytes)?),
+        let (records, _reservation) = match header.codec() {
+            codec if codec == Codec::None || body.is_empty() => {
+                (Cow::Borrowed(body), Reservation::default())
+            }
+            codec => {
+                let (records, reservation) =
+                    codec.decompress(body, Limits::stored().max_decompressed_bytes)?;
+                (Cow::Owned(records), reservation)
+            }
         };
-        Ok(Unpacked { header, records })
+        Ok(Unpacked {
+            header,
+            records,
+            _reservation,
+        })
     }
 
     /// Calls `each` with all records in order, at most [`RECORDS_AT_ONCE`] at a time.

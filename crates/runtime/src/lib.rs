@@ -33,6 +33,16 @@ pub enum FaultPoint {
     StoreResponse,
 }
 
+thread_local! {
+    /// Tokio never turns a thread of the blocking pool into a worker, except for `block_in_place`.
+    static IS_IN_BLOCKING_POOL: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+/// Whether this thread can wait without delaying asynchronous tasks.
+pub fn may_block() -> bool {
+    IS_IN_BLOCKING_POOL.get() || tokio::runtime::Handle::try_current().is_err()
+}
+
 /// Like [`tokio::task::spawn_blocking`].
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,

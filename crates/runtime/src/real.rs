@@ -26,7 +26,10 @@ pub fn spawn_blocking_on<T: Send + 'static>(
     runtime: &Handle,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
-    runtime.spawn_blocking(work)
+    runtime.spawn_blocking(|| {
+        crate::IS_IN_BLOCKING_POOL.set(true);
+        work()
+    })
 }
 
 /// Does nothing outside a simulation.

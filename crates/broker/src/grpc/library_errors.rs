@@ -16,6 +16,8 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(2);
 /// Middleware that enforces the deadline and translates tonic's errors.
 pub(super) async fn translate(request: Request, next: Next) -> Response {
     let deadline = deadline(request.headers());
+    let origin = request.extensions().get::<timberline_node::Origin>();
+    let peer = origin.map(|origin| origin.address);
     let pending_response = next.run(request);
     let response = match deadline {
         None => pending_response.await,
@@ -35,7 +37,12 @@ pub(super) async fn translate(request: Request, next: Next) -> Response {
     let without_reason = !response.headers().contains_key(Status::GRPC_STATUS_DETAILS);
     let status = Status::from_header_map(response.headers()).filter(|_| without_reason);
     match status.as_ref().and_then(with_reason) {
-        Some(error) => error.to_status().into_http(),
+        Some(error) => {
+            if let Some(peer) = peer.filter(|_| error.reason == Some(Reason::MessageTooLarge)) {
+                crate::refusals::log(&peer.ip().to_string(), &error.message);
+            }
+            error.to_status().into_http()
+        }
         None => response,
     }
 }
@@ -43,12 +50,17 @@ pub(super) async fn translate(request: Request, next: Next) -> Response {
 /// Adds an error reason to a status created by tonic.
 fn with_reason(status: &Status) -> Option<ApiError> {
     let (reason, summary) = match status.code() {
-        Code::OutOfRange => (
+        // The second is for a message that is too large after decompression.
+        Code::OutOfRange | Code::ResourceExhausted => (
             Reason::MessageTooLarge,
             "the request exceeds the size limit",
         ),
         Code::Internal => (Reason::InvalidArgument, "the request cannot be decoded"),
-        Code::Unimplemented => (Reason::NotSupported, "there is no such call"),
+        Code::Unimplemented if status.message().is_empty() => {
+            (Reason::NotSupported, "there is no such call")
+        }
+        // Such as its compression.
+        Code::Unimplemented => (Reason::NotSupported, "the call is not supported"),
         _ => return None,
     };
     let message = match status.message() {

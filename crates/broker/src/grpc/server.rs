@@ -18,6 +18,7 @@ use timberline_proto::v1::standby_service_server::StandbyServiceServer;
 use timberline_proto::v1::tier_service_server::TierServiceServer;
 use timberline_proto::v1::transaction_service_server::TransactionServiceServer;
 use tokio::task::JoinHandle;
+use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
@@ -59,37 +60,46 @@ pub(crate) fn serve(
             .register_encoded_file_descriptor_set(timberline_proto::ERROR_DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let producers = ProducerServiceServer::new(services.clone()).max_decoding_message_size(receive);
-    let consumers = ConsumerServiceServer::new(services.clone()).max_decoding_message_size(receive);
-    let routes = Routes::new(ZeroCopy::new(&services, producers, receive))
-        .add_service(ZeroCopy::new(&services, consumers, receive))
-        .add_service(
-            MetadataServiceServer::new(services.clone()).max_decoding_message_size(receive),
-        )
-        .add_service(GroupServiceServer::new(services.clone()).max_decoding_message_size(receive))
-        .add_service(
-            TransactionServiceServer::new(services.clone()).max_decoding_message_size(receive),
-        )
-        .add_service(QueueServiceServer::new(services.clone()).max_decoding_message_size(receive))
-        .add_service(CopyServiceServer::new(services.clone()).max_decoding_message_size(receive))
-        .add_service(StandbyServiceServer::new(services.clone()).max_decoding_message_size(receive))
-        .add_service(BackupServiceServer::new(services.clone()).max_decoding_message_size(receive))
-        .add_service(
-            RegistryServiceServer::new(services.clone()).max_decoding_message_size(receive),
-        )
-        .add_service(DelayServiceServer::new(services.clone()).max_decoding_message_size(receive))
-        .add_service(TierServiceServer::new(services.clone()).max_decoding_message_size(receive))
-        .add_service(AccessServiceServer::new(services.clone()).max_decoding_message_size(receive))
-        .add_service(AdminServiceServer::new(services).max_decoding_message_size(receive))
-        .add_service(health_service)
-        .add_service(descriptors().build_v1().map_err(reflection)?)
-        .add_service(descriptors().build_v1alpha().map_err(reflection)?)
-        .into_axum_router()
-        .layer(axum::middleware::from_fn_with_state(
-            Arc::clone(node),
-            identify::authenticate,
-        ))
-        .layer(axum::middleware::from_fn(library_errors::translate));
+    // The generated servers have these methods, but share no trait.
+    macro_rules! server {
+        ($server:ident) => {
+            $server::new(services.clone())
+                .max_decoding_message_size(receive)
+                .accept_compressed(CompressionEncoding::Gzip)
+                .accept_compressed(CompressionEncoding::Deflate)
+        };
+    }
+    let routes = Routes::new(ZeroCopy::new(
+        &services,
+        server!(ProducerServiceServer),
+        receive,
+    ))
+    .add_service(ZeroCopy::new(
+        &services,
+        server!(ConsumerServiceServer),
+        receive,
+    ))
+    .add_service(server!(MetadataServiceServer))
+    .add_service(server!(GroupServiceServer))
+    .add_service(server!(TransactionServiceServer))
+    .add_service(server!(QueueServiceServer))
+    .add_service(server!(CopyServiceServer))
+    .add_service(server!(StandbyServiceServer))
+    .add_service(server!(BackupServiceServer))
+    .add_service(server!(RegistryServiceServer))
+    .add_service(server!(DelayServiceServer))
+    .add_service(server!(TierServiceServer))
+    .add_service(server!(AccessServiceServer))
+    .add_service(server!(AdminServiceServer))
+    .add_service(health_service)
+    .add_service(descriptors().build_v1().map_err(reflection)?)
+    .add_service(descriptors().build_v1alpha().map_err(reflection)?)
+    .into_axum_router()
+    .layer(axum::middleware::from_fn_with_state(
+        Arc::clone(node),
+        identify::authenticate,
+    ))
+    .layer(axum::middleware::from_fn(library_errors::translate));
     let router = Server::builder()
         .initial_stream_window_size(limits.stream_window.0 as u32)
         .initial_connection_window_size(limits.connection_window.0 as u32)

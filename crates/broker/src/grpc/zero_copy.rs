@@ -1,4 +1,4 @@
-//! Serves record streams without copying batches. All other calls go to tonic.
+//! Serves record streams without copying batches. All other calls, and compressed streams, go to tonic.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -102,7 +102,8 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
-        if request.uri().path() != S::PATH {
+        let encoding = request.headers().get("grpc-encoding");
+        if request.uri().path() != S::PATH || encoding.is_some_and(|name| name != "identity") {
             return Box::pin(self.others.call(request));
         }
         let response = S::open(self.services.clone(), request, self.bytes_max);

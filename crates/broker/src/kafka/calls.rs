@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use timberline_kafka::messages::{self, api_versions};
-use timberline_kafka::{Api, Code, Head, frame};
+use timberline_kafka::{Api, Code, Head, Request, frame};
 use timberline_node::{ConnectedClient, CountedConnection};
+use timberline_proto::items;
+use tokio::sync::SemaphorePermit;
 
 use super::listing::Library;
 use super::response::{Outcome, Pending, StartedCommit};
@@ -32,12 +34,8 @@ macro_rules! calls {
             match head.key {
                 $(key if key == messages::$module::API.key => {
                     type Request = messages::$module::Request;
-                    let request: Request = match frame::read_request(message, head.version) {
-                        Ok(request) => request,
-                        Err(error) => {
-                            tracing::debug!(%error, call = messages::$module::API.name, "invalid request");
-                            return Outcome::Close;
-                        }
+                    let Some((request, _memory)) = read::<Request>(&client, message, head.version).await else {
+                        return Outcome::Close;
                     };
                     // Boxed, because the handler futures are large and only one runs.
                     match Box::pin($answer(&client, request, head.version)).await {
@@ -193,8 +191,8 @@ pub(super) async fn begin(
             client.log_unsupported(&head);
             return Err("unsupported Produce version");
         }
-        let request =
-            frame::read_request(message, head.version).map_err(|_| "invalid Produce request")?;
+        let request = read::<messages::produce::Request>(client, message, head.version).await;
+        let (request, _memory) = request.ok_or("invalid Produce request")?;
         return Ok(Pending::Response(
             produce::begin(client, request, &head).await,
         ));
@@ -235,6 +233,28 @@ async fn begin_commit(client: Arc<Client>, head: Head, message: Bytes) -> Starte
         is_queued: queued.is_some(),
         response: queued.unwrap_or_else(|| Box::pin(answer(client, head, message))),
     }
+}
+
+/// Decodes a request, with its share of the memory for large ones. Logs an invalid request, because
+/// the client only sees its connection close.
+async fn read<R: Request>(
+    client: &Client,
+    message: Bytes,
+    version: i16,
+) -> Option<(R, Option<SemaphorePermit<'static>>)> {
+    let decode = || {
+        let read = frame::read_measured::<R>(message.clone(), version);
+        let log =
+            |error| crate::refusals::log(&client.host, format_args!("{}: {error}", R::API.name));
+        read.map_err(log).ok()
+    };
+    let bytes = match decode()? {
+        (request, ..=items::UNRESERVED_BYTES_MAX) => return Some((request, None)),
+        // It is not kept while it waits.
+        (_, bytes) => bytes,
+    };
+    let memory = items::reserve(bytes).await;
+    Some((decode()?.0, memory))
 }
 
 impl Client {

@@ -45,6 +45,8 @@ type ReceivePermit = Option<OwnedSemaphorePermit>;
 /// The reason reading stopped.
 enum End {
     Closed(&'static str),
+    /// A request has this length, which is above the limit.
+    TooLarge(usize),
     /// The client uses another protocol, such as HTTP, and gets an error in that protocol.
     OtherProtocol(&'static str, &'static [u8]),
 }
@@ -91,6 +93,13 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
             // Let the writer send the pending responses.
             Ok(()) => std::future::pending().await,
             Err(End::Closed(why) | End::OtherProtocol(why, _)) => why,
+            Err(End::TooLarge(length)) => {
+                let limit = frames.largest;
+                let reason =
+                    format_args!("it has {length} bytes, and kafka.request_bytes_max is {limit}");
+                crate::refusals::log(&client.host, reason);
+                "the request is too large"
+            }
         }
     };
     let both = async {
@@ -357,7 +366,10 @@ impl Frames {
         let is_short =
             length < Head::FIXED && !client.expects_raw_sasl_token.load(Ordering::Relaxed);
         if is_short || length > self.largest {
-            return Err(other_protocol(first));
+            return Err(match other_protocol(first) {
+                End::Closed(_) if !is_short => End::TooLarge(length),
+                end => end,
+            });
         }
         if length <= SMALL_REQUEST_BYTES {
             let mut frame = Vec::with_capacity(length);

@@ -31,6 +31,11 @@ impl Input {
         }
     }
 
+    /// The memory of the arrays that have been read.
+    pub(crate) fn allocated(&self) -> usize {
+        PREALLOCATED_MAX - self.budget
+    }
+
     /// The message version.
     pub fn version(&self) -> i16 {
         self.version

@@ -35,7 +35,9 @@ pub enum Error {
     #[error("a varint exceeds 32 bits")]
     Number,
     /// The decoded message would exceed the memory limit.
-    #[error("the message has too many elements")]
+    #[error(
+        "the message has too many elements: an array can have 1,000,000, and all of them 64 MiB in memory"
+    )]
     Parts,
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::Either;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::levels::TOPIC_DEFAULTS_LEVEL;
 use timberline_record::{Batch, Limits, TimestampType};
 use timberline_replica::{Acknowledgement, DelayCheck, WriteOptions, WriteOrigin};
 use timberline_state::topic::config::TopicConfig;
@@ -13,7 +14,6 @@ use tokio::sync::oneshot;
 
 use super::{Deferred, Operation, Session};
 use crate::base::api_errors;
-use crate::base::config::BrokerConfig;
 use crate::node::Node;
 use crate::replication::ack::{AckSink, Ticket};
 use crate::replication::partition::{Outcome, Partition, TopicHandle};
@@ -256,7 +256,7 @@ pub(super) fn check_batch(
     } else {
         Batch::inspect
     };
-    let found = inspect(&batch, &batch_limits(&node.config, config))
+    let found = inspect(&batch, &batch_limits(node, config))
         .map_err(|error| api_errors::from_record(&error))?;
     // A batch copied from another log keeps all its records, even those without a key.
     if found.null_keys > 0 && !is_copy && node.replicas.compaction_policy(config).is_some() {
@@ -304,7 +304,7 @@ fn check_timestamps(
         return Ok(());
     }
     let invalid = |error| api_errors::from_record(&error);
-    let records = batch.records(&batch_limits(&node.config, config));
+    let records = batch.records(&batch_limits(node, config));
     for (index, record) in records.map_err(invalid)?.enumerate() {
         check_timestamp(config, now, (index, record.map_err(invalid)?.timestamp))?;
     }
@@ -332,8 +332,14 @@ pub(super) fn check_timestamp(
 }
 
 /// The bounds on a batch for this topic.
-pub(crate) fn batch_limits(config: &BrokerConfig, topic: &TopicConfig) -> Limits {
+pub(crate) fn batch_limits(node: &Node, topic: &TopicConfig) -> Limits {
+    let config = &node.config;
     Limits {
+        max_headers_per_record: match node.metadata.feature_level() >= TOPIC_DEFAULTS_LEVEL {
+            true => Limits::DEFAULT_MAX_HEADERS_PER_RECORD,
+            // Brokers up to 0.1.5 cannot read more.
+            false => 4_096,
+        },
         max_batch_bytes: topic.max_message_bytes,
         max_decompressed_bytes: config.limits.decompressed_bytes_max.as_usize(),
         ..Limits::default()

@@ -13,6 +13,7 @@ use std::fmt;
 use std::str::FromStr;
 
 pub use self::kind::Codec;
+use crate::budget::Reservation;
 use crate::header::CODEC_MASK;
 use crate::{Error, Result};
 
@@ -74,8 +75,10 @@ impl Codec {
         Ok(out)
     }
 
-    /// Decompresses `data`. Fails if the result exceeds `limit` bytes.
-    pub(crate) fn decompress(self, data: &[u8], limit: usize) -> Result<Vec<u8>> {
+    /// Decompresses `data`. Fails if the result exceeds `limit` bytes. May wait for the budget, of
+    /// which the caller holds its part while it reads the result.
+    pub(crate) fn decompress(self, data: &[u8], limit: usize) -> Result<(Vec<u8>, Reservation)> {
+        let mut reservation = Reservation::for_batch(limit);
         let mut out = match self {
             Codec::None if data.len() > limit => return Err(self.too_large(limit)),
             Codec::None => data.to_vec(),
@@ -88,7 +91,8 @@ impl Codec {
         if out.capacity() - out.len() > out.len() / 4 {
             out.shrink_to_fit();
         }
-        Ok(out)
+        reservation.resize(out.len());
+        Ok((out, reservation))
     }
 
     fn too_large(self, limit: usize) -> Error {

@@ -2,6 +2,12 @@
 
 use super::*;
 
+impl Codec {
+    fn unpack(self, data: &[u8], limit: usize) -> Result<Vec<u8>> {
+        self.decompress(data, limit).map(|(plain, _)| plain)
+    }
+}
+
 fn samples() -> Vec<Vec<u8>> {
     let mut seed = 1u64;
     let noise = (0..100_000).map(|_| {
@@ -24,13 +30,13 @@ fn round_trips_at_exactly_the_size_limit() {
             let packed = codec.compress(&plain, 5).unwrap();
             assert_eq!(packed[..5], [0; 5]);
             assert_eq!(
-                codec.decompress(&packed[5..], plain.len()).as_ref(),
+                codec.unpack(&packed[5..], plain.len()).as_ref(),
                 Ok(&plain),
                 "{codec}"
             );
             if !plain.is_empty() {
                 let limit = plain.len() - 1;
-                let rejected = codec.decompress(&packed[5..], limit);
+                let rejected = codec.unpack(&packed[5..], limit);
                 assert_eq!(rejected, Err(Error::DecompressedTooLarge { codec, limit }));
             }
         }
@@ -57,14 +63,14 @@ fn names() {
 fn bare_snappy_is_read() {
     let plain = samples().remove(3);
     let bare = snap::raw::Encoder::new().compress_vec(&plain).unwrap();
-    assert_eq!(Codec::Snappy.decompress(&bare, plain.len()), Ok(plain));
+    assert_eq!(Codec::Snappy.unpack(&bare, plain.len()), Ok(plain));
 }
 
 #[test]
 fn consecutive_gzip_members_form_one_stream() {
     let packed = [b"one ", b"two "].map(|part| Codec::Gzip.compress(part, 0).unwrap());
     assert_eq!(
-        Codec::Gzip.decompress(&packed.concat(), 100),
+        Codec::Gzip.unpack(&packed.concat(), 100),
         Ok(b"one two ".to_vec())
     );
 }
@@ -77,11 +83,11 @@ fn zstd_of_unknown_size_is_read() {
         encoder.write_all(&plain).unwrap();
         let packed = encoder.finish().unwrap();
         assert_eq!(
-            Codec::Zstd.decompress(&packed, plain.len()).as_ref(),
+            Codec::Zstd.unpack(&packed, plain.len()).as_ref(),
             Ok(&plain)
         );
         if !plain.is_empty() {
-            assert!(Codec::Zstd.decompress(&packed, plain.len() - 1).is_err());
+            assert!(Codec::Zstd.unpack(&packed, plain.len() - 1).is_err());
         }
     }
 }
@@ -108,10 +114,10 @@ fn lz4_frames_of_every_kind_are_read() {
             let mut encoder = FrameEncoder::with_frame_info(frame, Vec::new());
             encoder.write_all(&plain).unwrap();
             let packed = encoder.finish().unwrap();
-            let read = Codec::Lz4.decompress(&packed, plain.len());
+            let read = Codec::Lz4.unpack(&packed, plain.len());
             assert_eq!(read.as_ref(), Ok(&plain), "{size:?}");
             for len in (0..packed.len()).rev().take(64) {
-                assert!(Codec::Lz4.decompress(&packed[..len], plain.len()).is_err());
+                assert!(Codec::Lz4.unpack(&packed[..len], plain.len()).is_err());
             }
         }
     }
@@ -131,7 +137,7 @@ fn lz4_checksums_are_checked() {
         for at in 0..packed.len() {
             let mut damaged = packed.clone();
             damaged[at] ^= 4;
-            assert!(Codec::Lz4.decompress(&damaged, 1_000).is_err(), "{at}");
+            assert!(Codec::Lz4.unpack(&damaged, 1_000).is_err(), "{at}");
         }
     }
 }

@@ -23,6 +23,8 @@ pub(crate) struct Committed {
     pub(crate) table: RwLock<Table>,
     /// The ACLs from the cluster metadata, indexed for authorization checks.
     pub(crate) acls: ArcSwap<AclIndex>,
+    /// The table's feature level.
+    pub(super) feature_level: std::sync::atomic::AtomicU32,
     /// The defaults that apply to topics on this broker.
     pub(crate) defaults: ArcSwap<Defaults>,
     /// Index of the last entry applied; also the revision that clients see.
@@ -59,6 +61,7 @@ impl Committed {
         Arc::new(Committed {
             table: RwLock::default(),
             acls: ArcSwap::default(),
+            feature_level: Default::default(),
             defaults: ArcSwap::default(),
             applied: watch::Sender::new(0),
             quarantined: Mutex::default(),

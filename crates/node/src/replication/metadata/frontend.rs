@@ -146,6 +146,13 @@ impl Frontend {
         self.committed.defaults.load_full()
     }
 
+    /// The committed feature level, without waiting for the table.
+    pub(crate) fn feature_level(&self) -> u32 {
+        self.committed
+            .feature_level
+            .load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// The committed ACLs.
     pub(crate) fn acls(&self) -> Arc<AclIndex> {
         self.committed.acls.load_full()

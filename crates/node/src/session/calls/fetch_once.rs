@@ -31,8 +31,8 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Bytes read from the log at a time.
 const READ_BYTES: usize = 1 << 20;
 
-/// Limits the batches that are decompressed at a time, because one append can wake every poll.
-static DECODERS: Semaphore = Semaphore::const_new(8);
+/// Limits the pages that are being decoded, because one append can wake every poll.
+static DECODERS: Semaphore = Semaphore::const_new(4);
 
 #[derive(Clone, Copy)]
 struct FetchBounds {
@@ -213,11 +213,11 @@ async fn read(
                 let (bounds, permit) = (*bounds, DECODERS.acquire().await);
                 // Decompression must not block the network thread.
                 let taken = blocking(move || {
-                    let _permit = permit;
                     let full = page.take_all(batches, &bounds)?;
-                    Ok::<_, ApiError>((page, full))
+                    // The page counts until this task runs again and can encode it.
+                    Ok::<_, ApiError>((page, full, permit))
                 });
-                let (taken, full) = taken.await??;
+                let (taken, full, _permit) = taken.await??;
                 page = taken;
                 if full {
                     return Ok(page);

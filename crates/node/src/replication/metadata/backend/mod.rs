@@ -346,6 +346,8 @@ impl Backend {
             let table = self.committed.table.read();
             self.topology.set_brokers(table.brokers());
             self.topology.role.store(Arc::clone(table.role()));
+            (self.committed.feature_level)
+                .store(table.feature_level(), std::sync::atomic::Ordering::Relaxed);
             (
                 Arc::clone(table.access()),
                 Arc::clone(table.inherited_acls()),

@@ -79,7 +79,7 @@ pub(super) fn stamp(request: &ProduceOnceRequest) -> Result<Option<ProducerStamp
 
 pub(super) fn batch_options(node: &Node, config: &TopicConfig) -> BatchOptions {
     BatchOptions {
-        limits: batch_limits(&node.config, config),
+        limits: batch_limits(node, config),
         ..BatchOptions::default()
     }
 }
