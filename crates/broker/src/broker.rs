@@ -102,6 +102,7 @@ impl Broker {
         let started_at = Instant::now();
         let lifecycle = Lifecycle::new();
         host::fit_into_memory(&mut config, &lifecycle.warnings);
+        host::bound_decompression(&config);
         host::check_limits(&lifecycle.warnings);
         let metrics = Arc::new(Metrics::new().map_err(|error| Error::System {
             what: "metrics",
@@ -136,8 +137,11 @@ impl Broker {
             "http",
         );
         let (http_listener, http_addr) = http.await?;
-        let http_listener =
-            http_listener.with_tls(listener_tls(&tls, Purpose::Http, config.tls.http));
+        let http_listener = http_listener.with_eviction().with_tls(listener_tls(
+            &tls,
+            Purpose::Http,
+            config.tls.http,
+        ));
         let kafka = kafka::open(&config, &tls, &metrics, &lifecycle, own_host).await?;
         let open_api = |address: Option<SocketAddr>, key, name| {
             let opening =
@@ -167,7 +171,7 @@ impl Broker {
             .with_descriptors_below(descriptors.for_probes())
             .with_write_timeout(HTTP_WRITE_TIMEOUT);
         let waiting = WaitingStart::new(&lifecycle, config.access.mode);
-        let http = http::serve(&http_slot, &config.access, &waiting, http_listener);
+        let http = http::serve(&http_slot, &config, &waiting, http_listener);
         let start = Start {
             own_host,
             grpc_address: own_host.advertised(&listen.grpc_advertise, grpc_addr),

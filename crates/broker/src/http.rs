@@ -15,7 +15,7 @@ use timberline_node::{
     Session, newest_log, shown_config,
 };
 
-use crate::config::{AccessMode, AccessSection};
+use crate::config::{AccessMode, BrokerConfig};
 use crate::console::{self, Slot};
 use crate::login;
 use crate::waiting::WaitingStart;
@@ -30,7 +30,7 @@ const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// Serves until the broker has stopped, so that probes see it drain.
 pub(crate) fn serve(
     slot: &Slot,
-    access: &AccessSection,
+    config: &BrokerConfig,
     start: &WaitingStart,
     listener: Listener,
 ) -> JoinHandle<()> {
@@ -71,7 +71,7 @@ pub(crate) fn serve(
         .route("/debug/log", get(async || newest_log()))
         .route("/debug/replicas", get(replicas))
         .layer(from_fn_with_state(
-            (Arc::clone(slot), access.clone()),
+            (Arc::clone(slot), Arc::new(config.clone())),
             authenticate,
         ))
         .with_state(Arc::clone(slot))
@@ -88,12 +88,17 @@ pub(crate) fn serve(
 /// `/metrics` with `access.open_metrics`. A scraper that sends credentials anyway gets group
 /// metrics too, or an authentication error.
 async fn authenticate(
-    State((slot, access)): State<(Slot, AccessSection)>,
+    State((slot, config)): State<(Slot, Arc<BrokerConfig>)>,
     ConnectInfo(origin): ConnectInfo<Origin>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let path = request.uri().path();
+    let (path, access) = (request.uri().path(), &config.access);
+    // Only a browser can be misled by DNS rebinding. Scrapers and probes use the names of services.
+    let may_be_browser = path.starts_with("/console") || login::is_from_page(request.headers());
+    if may_be_browser && let Err(error) = console::check_host(&config, request.headers()) {
+        return console::refusal(&error, console::wants_page(request.headers()));
+    }
     let is_open = PROBES.contains(&path) || access.open_metrics && path == METRICS;
     let node = slot.load_full();
     if let Some(node) = &node {

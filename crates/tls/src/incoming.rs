@@ -94,6 +94,15 @@ impl Incoming {
         }
     }
 
+    /// The socket, except during a handshake or after its failure.
+    pub fn socket(&self) -> Option<&TcpStream> {
+        match self {
+            Incoming::Plain(stream) | Incoming::New(stream, ..) => Some(stream),
+            Incoming::Tls(stream) => Some(stream.get_ref().0),
+            Incoming::Handshaking(..) | Incoming::Failed => None,
+        }
+    }
+
     /// Drives protocol detection and the handshake to completion.
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {

@@ -142,7 +142,6 @@ async fn serve(console: &Arc<Console>, request: Request) -> Result<Response, Api
     if !settings.enabled {
         return Err(not_found("the console is off: `console.enabled = false`"));
     }
-    request::check_host(cluster.config(), request.headers())?;
     let (parts, body) = request.into_parts();
     if let (&Method::GET, Some(target)) = (&parts.method, schemas::target_of(&parts.uri)) {
         return schemas::get(&visitor, target).await;

@@ -25,6 +25,7 @@ use tonic::transport::server::Connected;
 use crate::Error;
 use crate::base::addresses::reached_by;
 use crate::base::connection_login::ConnectionLogin;
+use crate::base::eviction::{Activity, Evictable};
 use crate::base::lifecycle::Lifecycle;
 use crate::base::log_limiter::LogLimiter;
 use crate::base::warnings::WarningSubject;
@@ -38,6 +39,8 @@ const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_interval(Duration::from_secs(15));
 /// Delay after `accept` fails, usually because file descriptors are exhausted.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
+/// How long an evicted connection may take to close before another is evicted.
+const EVICTION_TIMEOUT: Duration = Duration::from_millis(200);
 /// A listener that has accepted nothing for this long because of a limit gives a warning.
 const WAIT_WARNING: Duration = Duration::from_secs(1);
 
@@ -61,8 +64,10 @@ pub struct Listener {
     failures: Arc<Failures>,
     /// File descriptors at or above this number are reserved for other uses.
     descriptors_below: usize,
-    /// Maximum connections per IP address. With 0, only the listener's total limit applies.
+    /// Set if a new connection replaces a quiet one when the listener is full.
+    evictable: Option<Evictable>,
     closes_on_withdrawal: bool,
+    /// Maximum connections per IP address. With 0, only the listener's total limit applies.
     address_max: usize,
     by_address: Arc<Mutex<HashMap<IpAddr, usize>>>,
 }
@@ -127,6 +132,7 @@ impl Listener {
             tls: None,
             failures: Arc::default(),
             descriptors_below: usize::MAX,
+            evictable: None,
             closes_on_withdrawal: false,
             address_max: 0,
             by_address: Arc::default(),
@@ -192,6 +198,24 @@ impl Listener {
         self
     }
 
+    /// At the limit, closes the connection that has been quiet longest, instead of delaying a new one.
+    pub fn with_eviction(mut self) -> Listener {
+        self.evictable = Some(Evictable::default());
+        self
+    }
+
+    /// If the listener is full and evicts, waits for a connection and then frees a slot for it.
+    async fn make_room(&self) -> Option<io::Result<(TcpStream, SocketAddr)>> {
+        let is_full = || self.slots.available_permits() == 0;
+        let evictable = self.evictable.as_ref().filter(|_| is_full())?;
+        let accepted = self.socket.accept().await;
+        while is_full() {
+            evictable.evict_one();
+            let _ = tokio::time::timeout(EVICTION_TIMEOUT, self.slots.acquire()).await;
+        }
+        Some(accepted)
+    }
+
     /// Sets whether TLS and plaintext connections are accepted.
     pub fn with_tls(mut self, tls: Option<Accepts>) -> Listener {
         self.tls = tls;
@@ -229,6 +253,7 @@ impl Listener {
     pub async fn next(&self) -> Connection {
         let mut logged = false;
         loop {
+            let waiting = self.make_room().await;
             // The semaphore is never closed, so this cannot fail.
             let slot = Arc::clone(&self.slots).acquire_owned();
             let Ok(slot) = self
@@ -238,7 +263,11 @@ impl Listener {
                 std::future::pending::<()>().await;
                 continue;
             };
-            match self.socket.accept().await {
+            let accepted = match waiting {
+                Some(accepted) => accepted,
+                None => self.socket.accept().await,
+            };
+            match accepted {
                 Ok((stream, peer)) => {
                     // Responses are small and latency-sensitive.
                     let _ = stream.set_nodelay(true);
@@ -321,12 +350,15 @@ pub struct Connection {
     /// The write deadline, set while writes are blocked.
     stalled: Option<Pin<Box<Sleep>>>,
     close_signal: Pin<Box<dyn Future<Output = ()> + Send>>,
+    activity: Option<Arc<Activity>>,
     connections: IntGauge,
     _slot: Slot,
 }
 
 /// Completes when the broker closes a connection.
-async fn closing(lifecycle: Arc<Lifecycle>, on_withdrawal: bool) {
+async fn closing(lifecycle: Arc<Lifecycle>, on_withdrawal: bool, activity: Option<Arc<Activity>>) {
+    let evicted =
+        futures::future::OptionFuture::from(activity.as_ref().map(|at| at.evicted.notified()));
     let withdraws = async {
         lifecycle.withdrawn(false).await;
         lifecycle.withdrawn(true).await;
@@ -334,6 +366,7 @@ async fn closing(lifecycle: Arc<Lifecycle>, on_withdrawal: bool) {
     tokio::select! {
         () = lifecycle.close_connections.notified() => {}
         () = withdraws, if on_withdrawal => {}
+        Some(()) = evicted => {}
     }
 }
 
@@ -346,6 +379,7 @@ impl Connection {
         let handshake = PeerCertificate::default();
         listener.connections.inc();
         let local = stream.local_addr().ok();
+        let activity = listener.evictable.as_ref().map(Evictable::add);
         Connection {
             reached: local.and_then(|local| reached_by(peer, local)),
             stream: Incoming::new(stream, listener.tls.as_ref(), &handshake),
@@ -360,7 +394,12 @@ impl Connection {
             write_timeout: listener.write_timeout,
             stalled: None,
             uses_zero_copy: false,
-            close_signal: Box::pin(closing(lifecycle, listener.closes_on_withdrawal)),
+            close_signal: Box::pin(closing(
+                lifecycle,
+                listener.closes_on_withdrawal,
+                activity.clone(),
+            )),
+            activity,
             connections: listener.connections.clone(),
             _slot: slot,
         }
@@ -372,6 +411,14 @@ impl Connection {
     pub fn with_zero_copy(mut self) -> Connection {
         self.uses_zero_copy = true;
         self
+    }
+
+    /// Ends the connection with a reset instead of an orderly close.
+    pub fn reset(self) {
+        if let Some(socket) = self.stream.socket().and_then(os_socket) {
+            // If this fails, the client sees an orderly close.
+            let _ = SockRef::from(socket).set_linger(Some(Duration::ZERO));
+        }
     }
 
     /// The remote address.
@@ -417,6 +464,9 @@ impl Connection {
         if let Poll::Ready(Err(error)) = &result {
             self.report_handshake_error(error);
         }
+        if let (Some(activity), true) = (&self.activity, result.is_ready()) {
+            activity.note();
+        }
         let Some(timeout) = self.write_timeout else {
             return result;
         };
@@ -456,6 +506,9 @@ impl AsyncRead for Connection {
         let result = Pin::new(&mut this.stream).poll_read(context, buffer);
         if let Poll::Ready(Err(error)) = &result {
             this.report_handshake_error(error);
+        }
+        if let (Some(activity), true) = (&this.activity, result.is_ready()) {
+            activity.note();
         }
         if let Some(deadline) = &mut this.deadline {
             let received = buffer.filled().len() - before;

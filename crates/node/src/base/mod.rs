@@ -10,6 +10,7 @@ pub(crate) mod connected;
 pub(crate) mod connection_login;
 pub(crate) mod error;
 pub(crate) mod events;
+mod eviction;
 pub(crate) mod lifecycle;
 pub(crate) mod listen;
 pub(crate) mod log_limiter;

@@ -180,6 +180,23 @@ async fn an_unknown_host_name_is_rejected() {
 }
 
 #[tokio::test]
+async fn a_page_on_an_unknown_host_reads_nothing_from_the_http_port() {
+    let broker = TestBroker::start().await;
+    let address = broker.broker().http_addr();
+    for path in ["/metrics", "/debug/log", "/debug/config", "/livez"] {
+        for (client, expected) in [
+            ("User-Agent: Prometheus/3", 200),
+            ("User-Agent: Mozilla/5.0", 403),
+            ("Referer: http://other.example/", 403),
+        ] {
+            let headers = ["Host: other.example", client];
+            let (status, ..) = request(address, &format!("GET {path}"), &headers, "").await;
+            assert_eq!(status, expected, "{path} {client}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn disabling_the_console_does_not_affect_probes() {
     let broker = TestBroker::with(|config| config.console.enabled = false).await;
     assert_eq!(get(&broker, "/console/").await.0, 404);

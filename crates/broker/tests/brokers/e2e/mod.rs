@@ -11,6 +11,7 @@ pub(crate) mod disk;
 mod groups;
 mod hanging;
 mod lifecycle;
+mod limits;
 mod live;
 mod many;
 mod produce;

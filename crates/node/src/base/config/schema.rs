@@ -318,7 +318,7 @@ sections! {
         connections_max: usize = 4096, 1 => 1_000_000;
         /// Maximum number of connections per Kafka listener.
         kafka_connections_max: usize = 10_000, 1 => 1_000_000;
-        /// Maximum number of HTTP connections.
+        /// Maximum number of HTTP connections. A new one replaces the one that has been idle longest.
         http_connections_max: usize = 256, 1 => 100_000;
         /// Maximum number of client connections per IP address and listener. 0: no separate limit.
         address_connections_max: usize = 0, 0 => 1_000_000;
