@@ -1,7 +1,10 @@
 //! Keeps delay topics and default dead-letter topics from the clients that match their patterns against
 //! the list of all topics (ADR 0072). A request that names such a topic always finds it.
 
+use std::time::{Duration, Instant};
+
 use timberline_kafka::messages::metadata::{MetadataResponseTopic, Request};
+use timberline_runtime::sync::Mutex;
 
 use super::Client;
 
@@ -11,10 +14,15 @@ const SCRIPT_CLIENT_ID: &str = "timberline-script";
 /// name, but combines version 0 of ApiVersions with this version of Metadata.
 const KAFKA_GO_METADATA_VERSION: i16 = 8;
 
+/// How long kafka-python can remain unaware of a replica in its rack.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+
 /// What a connection's ApiVersions request reveals about its library.
 pub(super) enum Library {
     Java,
     FranzGo,
+    /// With the time at which it was last made to refresh its metadata.
+    KafkaPython(Mutex<Option<Instant>>),
     UsesFirstApiVersions,
     Other,
 }
@@ -25,8 +33,23 @@ impl Library {
             (0, _) => Library::UsesFirstApiVersions,
             (_, "apache-kafka-java") => Library::Java,
             (_, "kgo") => Library::FranzGo,
+            (_, "kafka-python") => Library::KafkaPython(Mutex::default()),
             _ => Library::Other,
         }
+    }
+
+    /// Whether this redirect to a follower should be an error instead. kafka-python ignores a
+    /// follower that its metadata lacks, and then reads nothing until that is refreshed.
+    pub(super) fn needs_refresh(&self) -> bool {
+        let Library::KafkaPython(refreshed_at) = self else {
+            return false;
+        };
+        let mut refreshed_at = refreshed_at.lock();
+        let is_due = refreshed_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL);
+        if is_due {
+            *refreshed_at = Some(Instant::now());
+        }
+        is_due
     }
 }
 

@@ -1,6 +1,7 @@
 //! Serves the Kafka listeners while a starting broker waits for other brokers. Any request but
-//! ApiVersions closes the connection, so that the client tries its other bootstrap addresses. After a
-//! Metadata response, it would use only the brokers in that response.
+//! ApiVersions resets the connection, so that the client tries its other bootstrap addresses. After a
+//! Metadata response, it would use only the brokers in that response. franz-go takes an orderly close
+//! for missing SASL, and does not retry.
 
 use std::convert::Infallible;
 use std::io;
@@ -49,12 +50,14 @@ async fn accept(start: WaitingStart, name: &ListenerName, listener: &Listener) -
                     ended = serve(&mut connection) => tracing::debug!(?name, ?ended, "refused a client"),
                     () = start.wait_ended() => {}
                 }
+                connection.reset();
             });
         }
     }
 }
 
 /// Responds to ApiVersions, because librdkafka would otherwise assume an old broker or missing TLS.
+/// kafkajs, which uses version 2, tries another address only if that request fails.
 async fn serve(connection: &mut Connection) -> io::Result<()> {
     loop {
         let length = usize::try_from(connection.read_u32().await?).unwrap_or(usize::MAX);
@@ -64,7 +67,7 @@ async fn serve(connection: &mut Connection) -> io::Result<()> {
         let mut request = BytesMut::zeroed(length);
         connection.read_exact(&mut request).await?;
         let head = match Head::read(request.freeze(), calls::api_by_key) {
-            Ok((head, _)) if head.key == api_versions::API.key => head,
+            Ok((head, _)) if head.key == api_versions::API.key && head.version >= 3 => head,
             _ => return Ok(()),
         };
         for piece in calls::versions(&head, Features::default()) {

@@ -151,7 +151,12 @@ impl FetchPartition {
             self.pending.preferred_replica =
                 session.preferred_read_replica(reader.topic(), number, rack);
         }
-        self.pending.preferred_replica.is_some()
+        let is_redirected = self.pending.preferred_replica.is_some();
+        if is_redirected && client.library.get().is_some_and(Library::needs_refresh) {
+            self.pending.preferred_replica = None;
+            self.pending.error = Some((Code::NotLeaderOrFollower, None));
+        }
+        is_redirected
     }
 
     /// The leader, for a client that must be redirected from a follower that cannot serve it. After

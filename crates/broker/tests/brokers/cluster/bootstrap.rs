@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use timberline_broker::config::Maybe;
-use timberline_kafka::messages::metadata;
 use timberline_proto::v1::admin_service_client::AdminServiceClient;
 use timberline_proto::v1::*;
 use timberline_test_cluster::*;
@@ -92,10 +91,16 @@ async fn a_waiting_broker_rejects_calls_immediately() {
         response.starts_with("HTTP/1.1 503") && response.contains(&missing),
         "{response}"
     );
-    let mut client = crate::kafka::Client::connect(kafka.parse().unwrap()).await;
-    // A response would keep the client from trying its other bootstrap addresses.
-    client.send(&metadata::Request::default(), 9).await;
-    assert_eq!(client.frame().await, None);
+    // A response would keep the client from trying its other bootstrap addresses, and franz-go does
+    // not retry after an orderly close.
+    let metadata = [0, 0, 0, 14, 0, 3, 0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    let versions_of_kafkajs = [0, 0, 0, 10, 0, 18, 0, 2, 0, 0, 0, 1, 0, 0];
+    for request in [&metadata[..], &versions_of_kafkajs] {
+        let mut stream = TcpStream::connect(&kafka).await.unwrap();
+        stream.write_all(request).await.unwrap();
+        let ended = stream.read(&mut [0]).await.map_err(|error| error.kind());
+        assert_eq!(ended, Err(std::io::ErrorKind::ConnectionReset));
+    }
     // The errors stop once the other seed starts.
     cluster.at_mut(2).start().await.unwrap();
     let waits = waiting.await.unwrap();

@@ -61,6 +61,18 @@ async fn a_not_leader_error_names_the_leader_and_its_endpoint() {
         (nearer == other).then_some(nearer)
     });
     assert_eq!(preferred.await, other);
+    // kafka-python is first made to refresh its metadata, which may lack that follower.
+    let mut python = Client::connect(address).await;
+    let versions = timberline_kafka::messages::api_versions::Request {
+        client_software_name: "kafka-python".to_owned(),
+        ..Default::default()
+    };
+    python.call(&versions, 3).await;
+    for expected in [(Code::NotLeaderOrFollower.number(), -1), (0, other)] {
+        let response = python.call(&near, 12).await;
+        let data = &response.responses[0].partitions[0];
+        assert_eq!((data.error_code, data.preferred_read_replica), expected);
+    }
     until("it is read there", async || {
         let response = kafka.call(&near, 12).await;
         (read(&response)[0].2 == ["a"]).then_some(())
@@ -545,4 +557,20 @@ async fn an_election_moves_only_the_named_partitions() {
     assert_eq!(elect(Vec::new()).await, []);
     let results = elect(vec![1]).await;
     assert!(matches!(results[..], [(1, _)]), "{results:?}");
+}
+
+/// sarama makes four attempts, 100 ms apart.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_third_attempt_of_a_forgotten_producer_succeeds() {
+    let cluster = Cluster::start(3).await;
+    let mut kafka = at(&cluster, topic(&cluster, "t").await).await;
+    until("the leader writes", async || {
+        (kafka.put("t", batch(&["a"], None)).await.0 == 0).then_some(())
+    })
+    .await;
+    let mut codes = Vec::new();
+    for _ in 0..3 {
+        codes.push(kafka.put("t", batch(&["b"], Some((7, 0, 70)))).await.0);
+    }
+    assert_eq!(codes[2], 0, "{codes:?}");
 }
