@@ -275,7 +275,7 @@ final class History {
             Side.await("compaction on " + (side == kafka ? "Kafka" : "Timberline"), () -> {
                 var rows = readAll(side, false);
                 return rows.stream().map(row -> row.partition() + row.key()).distinct().count() == rows.size() && rows.equals(readAll(side, true))
-                        && (side == kafka || !dropsTombstones || rows.stream().allMatch(row -> row.value() != null));
+                        && (side == kafka || !dropsTombstones || rows.stream().allMatch(row -> row.value() != null || row.key().startsWith("last")));
             });
             side.configure(COMPACTION_OFF);
         }

@@ -130,7 +130,7 @@ class Log:
                 await broker.trim(self.topic, partition, offset)
 
     async def compact(self) -> None:
-        """Compacts the whole log on Timberline, including tombstones and markers. For Kafka, it is all in the active segment."""
+        """Compacts the whole log on Timberline, including tombstones and markers before the last record. Kafka compacts nothing."""
         self.mark_obsolete(expire=True)
         await asyncio.gather(*(self.clean(broker) for broker in self.timberlines))
 
@@ -146,9 +146,10 @@ class Log:
         self.expired = expire
         for entries in self.partitions:
             newest = {entry.key: entry for entry in entries if not entry.aborted}
-            for entry in entries:
+            last = max((offset for offset, entry in enumerate(entries) if entry.key is not None and not entry.aborted), default=0)
+            for offset, entry in enumerate(entries):
                 replaced = entry.key is not None and newest.get(entry.key) is not entry
-                entry.removed |= replaced or (expire and (entry.tombstone or entry.key is None))
+                entry.removed |= replaced or (expire and offset < last and (entry.tombstone or entry.key is None))
 
     async def clean(self, broker: Broker) -> None:
         """Enables compaction until the broker retains exactly the expected offsets."""

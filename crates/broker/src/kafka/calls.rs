@@ -8,6 +8,7 @@ use bytes::Bytes;
 use timberline_kafka::messages::{self, api_versions};
 use timberline_kafka::{Api, Code, Head, Request, frame};
 use timberline_node::{ConnectedClient, CountedConnection};
+use timberline_proto::error::Reason;
 use timberline_proto::items;
 use tokio::sync::SemaphorePermit;
 
@@ -47,6 +48,11 @@ macro_rules! calls {
                                 true => Outcome::SendAndClose(pieces),
                                 false => Outcome::Send(pieces),
                             }
+                        }
+                        Err(error) if error.reason == Some(Reason::InvalidArgument) => {
+                            let call = messages::$module::API.name;
+                            crate::refusals::log(&client.host, format_args!("{call}: {}", error.message));
+                            Outcome::Close
                         }
                         Err(error) => {
                             tracing::debug!(%error, call = messages::$module::API.name, "refused");

@@ -231,7 +231,11 @@ fn the_mirror_reports_everything_that_the_source_deleted_between_runs() {
     feed(
         &source,
         "produce t --format json",
-        r#"{"key":"a","value":null}"#,
+        concat!(
+            r#"{"key":"a","value":null}"#,
+            "\n",
+            r#"{"key":"b","value":"2"}"#
+        ),
     )
     .ok();
     for command in [
