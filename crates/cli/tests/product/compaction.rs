@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Broker, CommandOutput, random, run, segments, wait_for};
+use crate::harness::{Broker, CommandOutput, finish, random, run, segments, spawn, wait_for};
 use crate::trio::Trio;
 
 const OFTEN: [&str; 2] = ["--set", "log.housekeeping_interval=100ms"];
@@ -123,6 +123,37 @@ fn the_last_tombstone_stays_until_another_record_follows() {
     becomes("0 k0\n4 k2\n");
     broker.run_with(&PRODUCE, records(5..6)).ok();
     becomes("0 k0\n5 k5\n");
+}
+
+#[test]
+fn the_last_tombstone_before_an_open_transaction_stays() {
+    let broker = Broker::start_with(&OFTEN);
+    broker.run(&CREATE[..7]).ok();
+    broker
+        .run_with(&DELETE, ["k0", "k1"].map(tombstone).join("\n"))
+        .ok();
+    compacted_to(2, || broker.run(&DESCRIBE));
+    let mut open = spawn(broker.command([&PRODUCE[..], &["--transactional-id", "x"]].concat()));
+    std::io::Write::write_all(open.stdin.as_mut().unwrap(), b"k2:v\n").unwrap();
+    let read = [&READ[..], &["--uncommitted"]].concat();
+    let becomes = |expected: &str| {
+        wait_for(expected, || {
+            (broker.run(&read).ok().out == expected).then_some(())
+        })
+    };
+    becomes("0 k0\n1 k1\n2 k2\n");
+    broker
+        .run(&[
+            "topic",
+            "config",
+            "t",
+            "--yes",
+            "--set",
+            "delete.retention.ms=0",
+        ])
+        .fails(0, &[]);
+    becomes("1 k1\n2 k2\n");
+    finish(open).fails(0, &[]);
 }
 
 #[test]

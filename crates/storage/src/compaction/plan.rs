@@ -122,13 +122,13 @@ fn age_tombstones(
     }
 }
 
-/// The offset of the last record that is no marker, or an earlier one if the log cannot be read.
+/// The offset of the last stable record that is no marker, or an earlier one if the log cannot be read.
 ///
 /// That record and the markers after it must stay, as they do in Kafka's active segment: many
 /// applications read until they have received the offset before the end.
 fn last_record(log: &RaftLog) -> i64 {
     let (records, start) = (log.records(), log.segments().log_start());
-    let last = records.high_watermark() - 1;
+    let last = records.stable_offset() - 1;
     let is_marker = |offset: &i64| {
         let read = records.read_blocking(&mut records.cursor(*offset), 1);
         let header = read
