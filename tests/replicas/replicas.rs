@@ -615,6 +615,7 @@ impl World {
             reason @ (Rejection::Record(_)
             | Rejection::OutOfRange { .. }
             | Rejection::OffsetMismatch { .. }
+            | Rejection::TooManyProducers
             | Rejection::Transaction(..)) => Err(format!("n{node}: refuses: {reason:?}")),
         }
     }

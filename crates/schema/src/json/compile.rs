@@ -297,7 +297,7 @@ impl<'a> Compiler<'a> {
             };
             node.evaluates_all[at] = true;
             match is_combined {
-                true => node.unevaluated[at] = Some(id).filter(|_| schema[name] != true),
+                true => node.unevaluated[at] = (schema[name] != true).then_some(id),
                 // This means the same as `additionalProperties` or `items`, which can be compared.
                 false => *others = id,
             }
