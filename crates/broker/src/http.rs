@@ -20,7 +20,7 @@ use crate::console::{self, Slot};
 use crate::login;
 use crate::waiting::WaitingStart;
 
-const PROBES: [&str; 3] = ["/livez", "/readyz", "/startupz"];
+const PROBES: [&str; 4] = ["/livez", "/readyz", "/startupz", "/primaryz"];
 /// Makes `/readyz` also require that the broker's replicas are in sync.
 const IN_SYNC_QUERY: &str = "replicas=in-sync";
 const METRICS: &str = "/metrics";
@@ -47,6 +47,7 @@ pub(crate) fn serve(
             get(async move |slot: State<Slot>, uri: Uri| ready(slot, &uri, &start)),
         )
         .route("/startupz", get(started))
+        .route("/primaryz", get(primary))
         .route(
             METRICS,
             get(async |slot: State<Slot>, request: Request| {
@@ -154,6 +155,16 @@ fn ready(State(slot): State<Slot>, uri: &Uri, start: &WaitingStart) -> Response 
                 None => "ok\n".into_response(),
             }
         }
+    }
+}
+
+async fn primary(State(slot): State<Slot>) -> Response {
+    let Some(node) = slot.load_full() else {
+        return unavailable("starting");
+    };
+    match node.not_primary().or_else(|| node.not_ready()) {
+        Some(reason) => unavailable(&reason),
+        None => "ok\n".into_response(),
     }
 }
 

@@ -255,6 +255,7 @@ impl ClientArgs {
         Ok(ClientOptions::default()
             .bootstrap([&self.bootstrap])
             .client_id("timberline-cli".to_owned())
+            .follows_primary(false)
             .request_timeout(self.request_timeout)
             .tls(self.tls.load()?)
             .login(self.login.load()?))

@@ -271,7 +271,13 @@ impl Client {
         let cache = &self.inner.cache;
         let call = Call::quick("GetMetadata").for_topic(name);
         let response = self.make_call(call, |connection| {
-            let request = request.clone();
+            let mut request = tonic::Request::new(request.clone());
+            if self.options().follows_primary {
+                let value = tonic::metadata::MetadataValue::from_static("true");
+                request
+                    .metadata_mut()
+                    .insert(timberline_proto::PRIMARY_ONLY_HEADER, value);
+            }
             async move {
                 let response = connection.metadata().get_metadata(request).await?;
                 cache.check(response.get_ref(), name, partitions)?;

@@ -67,6 +67,7 @@ pub(crate) struct Connection {
     authorization: Arc<Mutex<Option<http::HeaderValue>>>,
     /// Lets a renewed token reach the open streams through a proxy. Set for a token provider.
     login_name: Option<http::HeaderValue>,
+    follows_primary: bool,
     /// The task that renews the token. Dropping the set ends it.
     _renewal: Option<Arc<JoinSet<()>>>,
     /// The `user-agent` header, which identifies the client in broker logs.
@@ -142,6 +143,7 @@ impl Connection {
             rejection,
             authorization: Arc::default(),
             login_name: None,
+            follows_primary: options.follows_primary,
             _renewal: None,
             user_agent: http::HeaderValue::try_from(user_agent(options)).ok(),
         };
@@ -332,7 +334,14 @@ impl tower_service::Service<http::Request<Body>> for Connection {
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
+        let is_primary_only = self.follows_primary && is_for_applications(request.uri().path());
         let headers = request.headers_mut();
+        if is_primary_only {
+            headers.insert(
+                timberline_proto::PRIMARY_ONLY_HEADER,
+                http::HeaderValue::from_static("true"),
+            );
+        }
         if let Some(login) = self.authorization.lock().clone() {
             headers.insert(http::header::AUTHORIZATION, login);
         }
@@ -345,6 +354,13 @@ impl tower_service::Service<http::Request<Body>> for Connection {
         let (sent, rejection) = (self.requests.send_request(request), self.rejection.clone());
         Box::pin(async move { sent.await.map_err(|error| rejection.or(error)) })
     }
+}
+
+/// Whether a call is of a kind that only makes sense on the primary. A standby can be administered.
+fn is_for_applications(path: &str) -> bool {
+    let services = ["Producer", "Consumer", "Group", "Queue", "Transaction"];
+    let call = path.trim_start_matches("/timberline.v1.");
+    services.iter().any(|service| call.starts_with(service))
 }
 
 fn user_agent(options: &ClientOptions) -> String {

@@ -48,6 +48,9 @@ pub struct ClientOptions {
     /// Whether `connect` also retries while the brokers are still waiting to form a cluster.
     /// Default: true.
     pub awaits_cluster: bool,
+    /// Whether producers, consumers and workers leave a standby cluster, and try the bootstrap addresses
+    /// until those lead to the primary. Turn this off to read a former primary. Default: true.
+    pub follows_primary: bool,
     /// Timeout for a call including retries, and for a stream with outstanding requests and no
     /// responses. Default 30 s.
     pub request_timeout: Duration,
@@ -79,6 +82,7 @@ impl Default for ClientOptions {
             connect_timeout: Duration::from_secs(5),
             connect_patience: Duration::ZERO,
             awaits_cluster: true,
+            follows_primary: true,
             request_timeout: Duration::from_secs(30),
             retry_backoff: Duration::from_millis(20),
             retry_backoff_max: Duration::from_secs(1),
@@ -105,6 +109,7 @@ impl ClientOptions {
         connect_timeout: Duration,
         connect_patience: Duration,
         awaits_cluster: bool,
+        follows_primary: bool,
         request_timeout: Duration,
         retry_backoff: Duration,
         retry_backoff_max: Duration,

@@ -62,3 +62,7 @@ pub const STANDBY_LEVEL: u32 = 21;
 /// The level from which the defaults for topics can be changed at run time, a restore records the
 /// ages of the records that it replays, and a record can have more than 4,096 headers.
 pub const TOPIC_DEFAULTS_LEVEL: u32 = 22;
+
+/// The level from which a switchover is prepared, a promotion keeps the topics' IDs, and a former
+/// primary keeps the point of the promotion for as long as it is needed.
+pub const HANDOVER_LEVEL: u32 = 22;

@@ -47,3 +47,6 @@ pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
 /// The metadata with which a client gives its calls a random name. A call with a newer token extends the
 /// login of the open streams that have its name, also if a proxy gives it another connection.
 pub const LOGIN_HEADER: &str = "timberline-login";
+
+/// The metadata of a call that a standby cluster must refuse, so that its client looks for the primary.
+pub const PRIMARY_ONLY_HEADER: &str = "timberline-primary-only";

@@ -155,6 +155,14 @@ impl<'a> Unpacked<'a> {
 }
 
 impl Batch {
+    /// Batches without records that cover these offsets.
+    pub fn gap(offsets: std::ops::Range<i64>) -> impl Iterator<Item = Batch> {
+        let end = offsets.end;
+        offsets
+            .step_by(i32::MAX as usize)
+            .map(move |first| Batch::empty(first, (end - first).min(i32::MAX.into()) as i32 - 1, 0))
+    }
+
     /// Returns a batch without records that advances a reader from `base_offset` past
     /// `base_offset + last_offset_delta`.
     #[must_use]

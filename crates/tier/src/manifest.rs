@@ -79,8 +79,8 @@ impl Segment {
 }
 
 impl Objects {
-    pub(crate) fn new(bucket: &Arc<Bucket>, log: &RaftLog) -> Objects {
-        let partition = (log.spec().topic, log.spec().partition);
+    pub(crate) fn new(bucket: &Arc<Bucket>, topic: Uuid, log: &RaftLog) -> Objects {
+        let partition = (topic, log.spec().partition);
         Objects::of_cluster(bucket, &bucket.cluster, partition)
     }
 

@@ -131,25 +131,26 @@ impl Remote {
     /// Creates the view of a log's objects.
     pub fn new(bucket: &Arc<Bucket>, log: &Arc<RaftLog>) -> Remote {
         Remote {
-            objects: Objects::new(bucket, log),
+            objects: Objects::new(bucket, log.spec().topic, log),
             log: Arc::clone(log),
             source: None,
             medium: Medium::Store,
         }
     }
 
-    /// Creates the view of a restored log's objects. `source` is the pointer that it started with.
+    /// Creates the view of a restored log's objects, which have the ID `topic`. `source` is the pointer
+    /// that it started with.
     ///
     /// # Errors
     /// An origin's URL or the credentials cannot be used.
     pub fn restored(
         bucket: &Arc<Bucket>,
-        log: &Arc<RaftLog>,
+        (topic, log): (uuid::Uuid, &Arc<RaftLog>),
         origins: &[Origin],
         source: Option<TierPointer>,
     ) -> Result<Remote> {
         Ok(Remote {
-            objects: Objects::new(bucket, log).with_origins(origins)?,
+            objects: Objects::new(bucket, topic, log).with_origins(origins)?,
             log: Arc::clone(log),
             source,
             medium: Medium::Store,

@@ -88,7 +88,7 @@ impl World {
         let backup = &self.tiering.backup;
         let has_points = self.settings.backup && !(self.calm && backup.points.is_empty());
         match has_points {
-            true => backup.retained.as_ref()?.horizon(log),
+            true => backup.retained.as_ref()?.horizon(log.spec().topic, log),
             false => Some(Horizon::of(log)),
         }
     }

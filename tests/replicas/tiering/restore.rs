@@ -42,6 +42,7 @@ impl World {
     fn restore_log(&mut self, point: &Point, moment: &Moment, group: usize) -> Check<Vec<u64>> {
         let (topic, partition) = self.groups[group].spec;
         let topic = SavedTopic {
+            known_id: Default::default(),
             id: Bytes::copy_from_slice(topic.as_bytes()),
             ..SavedTopic::default()
         };

@@ -16,7 +16,6 @@ use uuid::Uuid;
 
 /// A Produce and Fetch version that identifies topics by ID.
 const VERSION: i16 = 13;
-const CLIENT: &str = "canary";
 /// Maximum response size: one record plus protocol overhead.
 const RESPONSE_BYTES_MAX: u32 = 1 << 20;
 /// Timeout for a record to be committed, and for it to become readable.
@@ -61,7 +60,12 @@ impl Connection {
 
     async fn send<R: Request>(&mut self, request: &R) -> Result<R::Response, ApiError> {
         self.correlation_id += 1;
-        let pieces = frame::request(request, VERSION, self.correlation_id, CLIENT);
+        let pieces = frame::request(
+            request,
+            VERSION,
+            self.correlation_id,
+            super::KAFKA_CLIENT_ID,
+        );
         let exchange = async {
             self.stream.write_all(&pieces.concat()).await?;
             self.stream.flush().await?;

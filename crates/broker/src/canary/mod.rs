@@ -25,6 +25,7 @@ use timberline_node::config::AccessMode;
 use timberline_node::{CanaryTopic, Node, Phase, Task};
 use timberline_tls::BrokerTls;
 
+pub(crate) const KAFKA_CLIENT_ID: &str = "canary";
 /// Interval between checks that every broker has a home partition.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -8,7 +8,7 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt};
 use http::HeaderMap;
 use http_body::Frame;
 use timberline_node::{Caller, Flow, Node, Origin, Session};
@@ -34,24 +34,30 @@ pub(super) async fn authenticate(
     {
         return error.to_status().into_http();
     }
+    let is_primary_only = request
+        .headers()
+        .contains_key(timberline_proto::PRIMARY_ONLY_HEADER);
+    if is_primary_only && let Err(error) = session.check_not_standby() {
+        return error.to_status().into_http();
+    }
     request.extensions_mut().insert(session.clone());
     session.await_quota(Flow::Requests, "").await;
     let busy = BusyTime::default();
     let response = busy.measure(next.run(request)).await;
     busy.charge(&session, "");
-    match session.token_expiry() {
-        None => response,
-        Some(expiry) => {
-            let expiry = Box::pin(expiry);
-            response.map(|body| Body::new(UntilExpiry(Some((body, expiry)))))
-        }
-    }
+    let ends = [
+        session.token_expiry().map(FutureExt::boxed),
+        is_primary_only.then(|| session.becomes_standby().boxed()),
+    ];
+    ends.into_iter().flatten().fold(response, |response, end| {
+        response.map(|body| Body::new(Until(Some((body, end)))))
+    })
 }
 
-/// A response that ends with an error when the caller's token expires, even if its stream is idle.
-struct UntilExpiry(Option<(Body, BoxFuture<'static, ApiError>)>);
+/// A response that ends with an error when a future completes, even if its stream is idle.
+struct Until(Option<(Body, BoxFuture<'static, ApiError>)>);
 
-impl HttpBody for UntilExpiry {
+impl HttpBody for Until {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -59,10 +65,10 @@ impl HttpBody for UntilExpiry {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let Some((body, expiry)) = &mut self.0 else {
+        let Some((body, end)) = &mut self.0 else {
             return Poll::Ready(None);
         };
-        let Poll::Ready(error) = expiry.as_mut().poll(context) else {
+        let Poll::Ready(error) = end.as_mut().poll(context) else {
             return Pin::new(body).poll_frame(context);
         };
         self.0 = None;

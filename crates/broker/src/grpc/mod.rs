@@ -301,6 +301,7 @@ service! {
     register_standby(RegisterStandbyRequest) -> RegisterStandbyResponse;
     fail_over(FailOverRequest) -> FailOverResponse;
     switch_over(SwitchOverRequest) -> SwitchOverResponse;
+    resume_primary(ResumePrimaryRequest) -> ResumePrimaryResponse;
     detach_cluster(DetachClusterRequest) -> DetachClusterResponse;
 }
 

@@ -23,6 +23,8 @@ const PRODUCE_ADVERTISED_MIN: i16 = 0;
 const TRANSACTIONS: &str = "transaction.version";
 const TRANSACTIONS_WITH_EPOCHS: i16 = 2;
 const SHARE_GROUPS: &str = "share.version";
+/// A standby serves only the clients whose IDs begin with this.
+const STANDBY_READER: &str = "standby-reader";
 /// Rate limit for logging unsupported requests, because such clients reconnect immediately.
 const UNSUPPORTED_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -154,6 +156,13 @@ pub(super) async fn begin(
     if let Some(name) = &head.client_id {
         client.name.get_or_init(|| name.clone());
         client.session.set_client_name(name);
+    }
+    // A client looks up its bootstrap name again only if no broker that it knows responds.
+    let may_stay = || {
+        client.name().starts_with(STANDBY_READER) || client.name() == crate::canary::KAFKA_CLIENT_ID
+    };
+    if client.session.check_not_standby().is_err() && !may_stay() {
+        return Err("another cluster is the primary");
     }
     let is_first = client.counted.get().is_none();
     client

@@ -61,6 +61,10 @@ impl From<&'static str> for End {
 pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connection: Connection) {
     let peer = connection.peer();
     let session = Session::new(&server.node, Caller::client(Some(&connection.origin())));
+    if session.check_not_standby().is_err() {
+        // franz-go does not retry after an orderly close of a new connection.
+        connection.reset_on_close();
+    }
     let (draining, withdrawn) = (session.draining(), session.withdrawn());
     let client = Arc::new(Client {
         server: Arc::clone(&server),

@@ -50,7 +50,7 @@ async fn accept(start: WaitingStart, name: &ListenerName, listener: &Listener) -
                     ended = serve(&mut connection) => tracing::debug!(?name, ?ended, "refused a client"),
                     () = start.wait_ended() => {}
                 }
-                connection.reset();
+                connection.reset_on_close();
             });
         }
     }

@@ -53,6 +53,7 @@ pub(super) async fn run(args: ListArgs) -> Result<(), Failure> {
     let points = listed.points.iter().map(|point| {
         let mut value = point_value(point);
         value["pinned"] = knows_pins.then_some(point.pinned).into();
+        value["pin_reason"] = point.pin_reason.clone().into();
         value["verified_ms"] = point.verified_ms.into();
         value["damage"] = point.damage.clone().into();
         value["abandoned"] = has_status.then_some(point.abandoned).into();
@@ -91,6 +92,7 @@ fn table(listed: &RestorePoints, shows_all: bool, knows_pins: bool, has_status: 
                 None => "unknown".to_owned(),
             };
             let notes = (point.abandoned.then(|| "abandoned".to_owned()).into_iter())
+                .chain(point.pin_reason.clone())
                 .chain(point.sources.iter().map(|url| format!("needs {url}")))
                 .chain(point.damage.clone());
             vec![

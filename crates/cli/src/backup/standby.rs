@@ -19,6 +19,8 @@ use crate::values::parse_duration;
 
 /// How long the command waits beyond a switchover's timeout, for its cancellation.
 const CANCELLATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longer than a cluster lets its standby prepare.
+const PREPARATION_TIMEOUT: Duration = Duration::from_hours(2);
 
 /// Keep a standby cluster in another region, and fail or switch over to it.
 #[derive(Debug, Args)]
@@ -35,6 +37,7 @@ enum StandbyCommand {
     Register(RegisterArgs),
     Failover(FailoverArgs),
     Switchover(SwitchoverArgs),
+    Resume(ResumeArgs),
     Detach(DetachArgs),
 }
 
@@ -43,7 +46,7 @@ enum StandbyCommand {
 #[command(after_help = "Examples:\n  timberline standby follow s3://backups/prod")]
 struct FollowArgs {
     /// The primary's tier.url or a replica of it, optionally followed by /CLUSTER-ID. The brokers read
-    /// it with their own endpoint and credentials.
+    /// it with their `other_store` settings, or else with those of `tier`.
     url: String,
     #[command(flatten)]
     common: AdminArgs,
@@ -58,7 +61,7 @@ struct RegisterArgs {
     common: AdminArgs,
 }
 
-/// Promote this standby. The writes after its newest verified restore point are lost.
+/// Promote this standby. The writes after the newest complete restore point are lost.
 ///
 /// Returns once all partitions can be used. The failover continues if this command is interrupted.
 #[derive(Debug, Args)]
@@ -69,6 +72,9 @@ struct FailoverArgs {
     /// Show the point, its age and its contents, without promoting the standby.
     #[arg(long)]
     dry_run: bool,
+    /// Continue from the restore point with this number. `timberline backup list URL` lists them.
+    #[arg(long, value_name = "NUMBER")]
+    at: Option<u64>,
     /// Do not restore the users, for example if access to their passwords is denied.
     #[arg(long)]
     without_users: bool,
@@ -81,16 +87,28 @@ struct FailoverArgs {
 
 /// Hand this primary's role to its standby, without losing a write.
 ///
-/// Writes get a retriable error meanwhile. The clusters complete or cancel the switchover by themselves
+/// The standby first verifies all objects, and then writes get a retriable error. The clusters complete or cancel the switchover by themselves
 /// if this command is interrupted; run it again to wait for the outcome.
 #[derive(Debug, Args)]
 struct SwitchoverArgs {
-    /// Cancel the switchover if it takes longer than this.
+    /// Cancel the switchover if it would stop writes for longer than this.
     #[arg(long, value_parser = parse_duration, value_name = "TIME", default_value = "1m")]
     max_pause: Duration,
     /// Cancel the running switchover, unless the standby has already taken over.
     #[arg(long)]
     cancel: bool,
+    /// Skip the confirmation prompt.
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+/// Let this primary accept writes after an outage, although it has no news of its standby.
+///
+/// Make sure that the standby has not been promoted. Otherwise the writes are lost.
+#[derive(Debug, Args)]
+struct ResumeArgs {
     /// Skip the confirmation prompt.
     #[arg(short, long)]
     yes: bool,
@@ -126,6 +144,14 @@ pub(crate) async fn run(args: StandbyArgs) -> Result<(), Failure> {
         }
         StandbyCommand::Failover(args) => fail_over(args).await,
         StandbyCommand::Switchover(args) => switch_over(args).await,
+        StandbyCommand::Resume(ResumeArgs { yes, common }) => {
+            let admin = common.admin().await?;
+            if !yes {
+                let action = "accept writes here, which are lost if the standby has been promoted";
+                confirm(&common.client.cluster_name(), "word", "resume", action)?;
+            }
+            show(&common, &admin.resume_primary().await?)
+        }
         StandbyCommand::Detach(DetachArgs { force, common }) => {
             show(&common, &common.admin().await?.detach_cluster(force).await?)
         }
@@ -194,7 +220,7 @@ fn show(common: &AdminArgs, status: &RoleStatus) -> Result<(), Failure> {
 async fn fail_over(args: FailoverArgs) -> Result<(), Failure> {
     let (admin, output) = (args.common.admin().await?, args.common.output);
     let mut request = Failover::default();
-    request.without_users = args.without_users;
+    (request.without_users, request.number) = (args.without_users, args.at);
     if args.dry_run || !args.yes {
         request.validate_only = true;
         let planned = admin.fail_over(request).await?;
@@ -267,9 +293,14 @@ async fn await_outcome(
     mut status: RoleStatus,
     timeout: Duration,
 ) -> Result<RoleStatus, Failure> {
-    let mut wait = Wait::new(timeout);
+    let (mut preparation, mut pause) = (Wait::new(PREPARATION_TIMEOUT), None);
     loop {
+        let wait = match status.state {
+            RoleState::Preparing => &mut preparation,
+            _ => pause.get_or_insert_with(|| Wait::new(timeout)),
+        };
         let awaited = match status.state {
+            RoleState::Preparing => "the standby has yet to verify all objects",
             RoleState::Frozen => "the standby has yet to verify the last restore point",
             RoleState::Offered => "the standby has yet to take over",
             RoleState::Withdrawn => "the standby has yet to confirm the cancellation",

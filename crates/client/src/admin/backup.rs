@@ -32,6 +32,8 @@ pub struct RestorePoint {
     pub abandoned: bool,
     /// When that happened, in Unix milliseconds.
     pub abandoned_ms: Option<i64>,
+    /// Why the point is pinned.
+    pub pin_reason: Option<String>,
 }
 
 pub(crate) fn point_of(point: Option<v1::RestorePoint>) -> RestorePoint {
@@ -45,6 +47,7 @@ pub(crate) fn point_of(point: Option<v1::RestorePoint>) -> RestorePoint {
         sources: point.sources,
         abandoned: point.abandoned,
         abandoned_ms: point.abandoned_ms,
+        pin_reason: non_empty(point.pin_reason),
     }
 }
 

@@ -16,6 +16,8 @@ use crate::error::Result;
 pub enum RoleState {
     /// Also the state of a cluster without a standby.
     Primary,
+    /// The primary still accepts writes, while its standby verifies all objects for a switchover.
+    Preparing,
     /// A switchover waits until the standby has the last restore point.
     Frozen,
     /// A switchover has asked the standby to take over.
@@ -35,6 +37,7 @@ impl RoleState {
     pub fn as_str(self) -> &'static str {
         match self {
             RoleState::Primary => "primary",
+            RoleState::Preparing => "preparing",
             RoleState::Frozen => "frozen",
             RoleState::Offered => "offered",
             RoleState::Withdrawn => "withdrawn",
@@ -57,7 +60,7 @@ pub struct RoleStatus {
     pub peer_url: Option<String>,
     /// The newest point that the standby has verified. A primary learns of it up to five seconds later.
     pub verified_point: Option<RestorePoint>,
-    /// The age of that point. A failover now would lose at most the writes of this period.
+    /// The age of that point, or of an earlier one with `backup.replication_delay`. A failover now would lose at most the writes of this period.
     pub loss: Option<Duration>,
     /// What keeps the cluster from following, or a switchover or failover from working.
     pub problems: Vec<String>,
@@ -77,6 +80,8 @@ pub struct Failover {
     pub validate_only: bool,
     /// Do not restore the users.
     pub without_users: bool,
+    /// The number of the restore point. By default, the newest complete one.
+    pub number: Option<u64>,
 }
 
 fn status_of(status: v1::RoleStatus) -> RoleStatus {
@@ -84,6 +89,7 @@ fn status_of(status: v1::RoleStatus) -> RoleStatus {
     RoleStatus {
         state: match status.state() {
             v1::RoleState::Primary => RoleState::Primary,
+            v1::RoleState::Preparing => RoleState::Preparing,
             v1::RoleState::Frozen => RoleState::Frozen,
             v1::RoleState::Offered => RoleState::Offered,
             v1::RoleState::Withdrawn => RoleState::Withdrawn,
@@ -167,7 +173,7 @@ impl Admin {
         )
     }
 
-    /// Promotes this standby, which loses the writes after its newest verified point. See
+    /// Promotes this standby, which loses the writes after the newest complete point. See
     /// [`Admin::list_restores`] for the progress.
     ///
     /// # Errors
@@ -176,12 +182,13 @@ impl Admin {
         let request = v1::FailOverRequest {
             validate_only: failover.validate_only,
             without_users: failover.without_users,
+            number: failover.number,
         };
         call!(self, "FailOver", fail_over, request, plan, plan_of)
     }
 
     /// Starts handing this primary's role to its standby, without loss. [`Admin::describe_role`] then
-    /// shows a standby, or a primary again if the switchover fails or exceeds `timeout`.
+    /// shows a standby, or a primary again if the switchover fails or would stop writes for longer than `timeout`.
     ///
     /// # Errors
     /// `WRONG_ROLE` if the standby or a broker is not ready.
@@ -205,6 +212,22 @@ impl Admin {
             cancel: true,
         };
         call!(self, "SwitchOver", switch_over, request, status, status_of)
+    }
+
+    /// Lets a primary that has returned from an outage accept writes without news of its standby. The
+    /// caller must know that the standby has not been promoted.
+    ///
+    /// # Errors
+    /// `WRONG_ROLE` if the cluster is known to have been replaced.
+    pub fn resume_primary(&self) -> BoxFuture<'_, Result<RoleStatus>> {
+        call!(
+            self,
+            "ResumePrimary",
+            resume_primary,
+            v1::ResumePrimaryRequest {},
+            status,
+            status_of
+        )
     }
 
     /// Makes this cluster a primary that has no standby.

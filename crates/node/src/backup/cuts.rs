@@ -292,7 +292,7 @@ pub(crate) async fn save(
         };
         pb::PointDamage {
             what: format!("{topic}/{}: {}", partition.number, damage.what),
-            topic_id: id_bytes(partition.topic),
+            topic_id: id_bytes(partition.objects_id),
             partition: partition.number.unsigned_abs(),
             from: offsets.start,
             to: offsets.end,
@@ -317,7 +317,7 @@ async fn examine(
     }
     let checks = cuts.iter().filter_map(|(partition, cut)| {
         let log = (
-            &partition.topic.as_bytes()[..],
+            &partition.objects_id.as_bytes()[..],
             partition.number.unsigned_abs(),
         );
         let offsets = offsets.get(&log)?.clone();

@@ -41,9 +41,18 @@ pub(crate) fn status_of(catalog: &Catalog, point: &pb::PointRef) -> PointStatus 
         from: at.from,
         to: at.to,
     });
+    let pin_reason = match state.pin_reason.as_str() {
+        _ if catalog.is_handover(point.number) => {
+            timberline_state::metadata::role::handovers::REASON
+        }
+        _ if !point.pinned => "",
+        "" => "an operator or a rollback has pinned it",
+        reason => reason,
+    };
     PointStatus {
         id: point_id(point),
-        is_pinned: point.pinned,
+        is_pinned: !pin_reason.is_empty(),
+        pin_reason: pin_reason.to_owned(),
         corrupt: corrupt.collect(),
         verified_ms: state.verified_ms,
         abandoned_ms: state.abandoned_ms,

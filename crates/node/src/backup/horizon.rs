@@ -42,7 +42,7 @@ pub(crate) fn basis(backup: &Backup, topic: &TopicHandle) -> Option<Basis> {
     let needed = needed.filter(|_| backup.has_points())?;
     // A restore of such a topic would fail as a whole. It uses the settings in the point.
     let must_stay_whole = || {
-        let saved = needed.retained.oldest_topic(topic.id);
+        let saved = needed.retained.oldest_topic(topic.objects_id);
         saved.is_some_and(|saved| is_replayed(&saved_config(replicas, saved), false))
     };
     let shrinks_last_point = is_last_point_outdated(backup, &needed) && !must_stay_whole();
@@ -68,15 +68,19 @@ pub(crate) fn horizon(
     let Some(basis) = basis else {
         return needed
             .retained
-            .horizon(log)
+            .horizon(partition.objects_id, log)
             .filter(|_| !needed.selection.is_open_ended());
     };
     if !needed.selection.covers(replicas.metadata.table().backup()) {
         return None;
     }
     let mut horizon = match basis.shrinks_last_point {
-        true => (needed.retained).horizon_of_log(log, backup.settings.retention.0)?,
-        false => needed.retained.horizon(log)?,
+        true => (needed.retained).horizon_of_log(
+            partition.objects_id,
+            log,
+            backup.settings.retention.0,
+        )?,
+        false => needed.retained.horizon(partition.objects_id, log)?,
     };
     let saved = replicas
         .tier

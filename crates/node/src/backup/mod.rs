@@ -247,7 +247,7 @@ pub(crate) fn start(
     config: &BrokerConfig,
 ) -> Vec<JoinHandle<()>> {
     if backup.replicas.tier.store.is_none() {
-        standby::confirm_role(backup);
+        standby::evidence::confirm(backup);
         return Vec::new();
     }
     let (lifecycle, delay) = (
@@ -319,6 +319,7 @@ pub(crate) fn describe_status(status: PointStatus) -> v1::RestorePoint {
         abandoned: is_abandoned,
         abandoned_ms: is_abandoned.then_some(status.abandoned_ms),
         sources: status.sources,
+        pin_reason: status.pin_reason,
     }
 }
 

@@ -178,7 +178,7 @@ fn newest_damage(backup: &Backup, topic: &Topic) -> Option<String> {
     let catalog = Arc::clone(backup.replicas.metadata.table().backup());
     let damage = catalog.state(catalog.newest()?.number)?.damage.as_ref()?;
     let is_affected = damage.topic_id.is_empty()
-        || damage.topic_id == id_bytes(topic.id)
+        || damage.topic_id == id_bytes(topic.objects_id())
         || damage.affects_several_logs();
     is_affected.then(|| damage.what.clone())
 }

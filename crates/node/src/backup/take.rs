@@ -210,13 +210,17 @@ async fn attempt(
     replicas.tier.set_point_error(error);
     written?;
     let discovered = verify::added_damage(&known.unwrap_or_default(), &state);
-    let has_state = state.damage.is_some() || !state.sources.is_empty();
+    if options.is_last && options.pin {
+        "it has the writes that the failover did not copy".clone_into(&mut state.pin_reason);
+    }
+    let has_state =
+        state.damage.is_some() || !state.sources.is_empty() || !state.pin_reason.is_empty();
     let command = match has_state && replicas.has_point_states() {
         true => Command::UpdatePoints(pb::UpdatePoints {
             points: vec![point],
             last_number: point.number,
             states: vec![state],
-            holds: Vec::new(),
+            ..pb::UpdatePoints::default()
         }),
         false => Command::AddPoint(point),
     };
@@ -414,7 +418,11 @@ fn describe(
 ) -> (PointInfo, Option<bytes::Bytes>) {
     let topics = table.topics().filter(|topic| is_backed_up(&topic.name));
     let topics = topics.map(|topic| SavedTopic {
-        id: id_bytes(topic.id),
+        id: id_bytes(topic.objects_id()),
+        known_id: match topic.objects_id() == topic.id {
+            true => bytes::Bytes::new(),
+            false => id_bytes(topic.id),
+        },
         name: topic.name.clone(),
         partitions: topic.partitions.len() as u32,
         replication_factor: saved_factor(topic) as u32,
@@ -425,6 +433,7 @@ fn describe(
     });
     let image = table.snapshot();
     let settings = pb::MetadataImage {
+        feature_level: table.feature_level(),
         next_producer_id: image.next_producer_id,
         acls: image.acls,
         quotas: image.quotas,

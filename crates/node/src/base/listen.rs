@@ -413,8 +413,8 @@ impl Connection {
         self
     }
 
-    /// Ends the connection with a reset instead of an orderly close.
-    pub fn reset(self) {
+    /// Makes the connection end with a reset instead of an orderly close.
+    pub fn reset_on_close(&self) {
         if let Some(socket) = self.stream.socket().and_then(os_socket) {
             // If this fails, the client sees an orderly close.
             let _ = SockRef::from(socket).set_linger(Some(Duration::ZERO));

@@ -21,7 +21,6 @@ use std::time::{Duration, Instant};
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::ClusterRole;
-use timberline_proto::v1::RoleState;
 use timberline_record::{BatchBuilder, BatchOptions, Limits};
 use timberline_replica::WriteOptions;
 use timberline_runtime::RarePath;
@@ -242,7 +241,7 @@ impl<M: StateMachine> Driver<M> {
 
 /// Whether the cluster is a primary, or in a switchover that may be cancelled.
 fn may_write_soon(role: &ClusterRole) -> bool {
-    role.switchover.is_some() || role::state(role) == RoleState::Primary
+    !role::mode(role).follows()
 }
 
 /// Waits briefly for a change of the metadata, so that clients of a read-only cluster cannot restart its

@@ -73,7 +73,8 @@ impl coordinator::Replay for GroupReplay {
 
     fn restored(&mut self, restore: &pb::TopicRestore, now_ms: i64) {
         self.is_restored = true;
-        self.state.restored(&restore.committing, now_ms);
+        self.state
+            .restored(&restore.committing, restore.is_switchover, now_ms);
         self.state.renew_topics(&coordinator::renewed_ids(restore));
     }
 }

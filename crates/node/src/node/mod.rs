@@ -143,6 +143,18 @@ impl Node {
         }
     }
 
+    /// Why a load balancer must not send new clients to this cluster.
+    pub fn not_primary(&self) -> Option<String> {
+        use timberline_state::metadata::role::{self, Mode};
+        match self.topology.mode() {
+            // The other cluster cannot have taken over yet.
+            Mode::Primary | Mode::Preparing(_) | Mode::Frozen { .. } => {
+                (!self.topology.is_role_certain()).then(|| role::UNCONFIRMED.to_owned())
+            }
+            _ => role::why_read_only(&self.topology.role.load()),
+        }
+    }
+
     /// Whether new records are rejected for lack of disk space ([`DISK_IS_FULL`]).
     pub fn is_full(&self) -> bool {
         self.replicas.store.is_full()

@@ -93,7 +93,7 @@ peer_calls! {
     /// Asks whether backup is off on the receiver. Returns the reason if it is.
     WHY_NO_BACKUP WhyNoBackup "internal.WhyNoBackup": () => Text;
     /// Fetches the cluster's role, as the receiver's shards see it.
-    ROLE Role "internal.Role": () => pb::ClusterRole;
+    ROLE Role "internal.Role": () => pb::KnownRole;
     /// Fetches the progress of restored partitions.
     RESTORE_PROGRESS RestoreProgress "internal.RestoreProgress": () => pb::RestoreProgress;
     /// Fetches the names of some objects that the cluster's store must have.

@@ -280,7 +280,11 @@ fn look_up(
         withheld = ends.high_watermark - released;
         // If the log cannot be read, the requester counts offsets instead.
         let offsets = offset.max(ends.log_start)..released;
-        unread = partition::unread(&history, offsets, item.counts_aborted).ok();
+        let unused = partition
+            .restored
+            .as_ref()
+            .map_or(0..0, |at| at.end..at.next);
+        unread = partition::unread(&history, offsets, unused, item.counts_aborted).ok();
         age_ms = age_of(unread.map_or(offset, |unread| unread.first))?
             .map(|ms| (ms - topic.config.load().delivery.delay_ms).max(0));
         is_unreadable = has_failed.get();

@@ -179,20 +179,35 @@ pub(crate) fn origins(restore: &pb::TopicRestore) -> Vec<Origin> {
     origins.collect()
 }
 
+fn credentials(source: TierCredentials, file: Option<&std::path::PathBuf>) -> Credentials {
+    match source {
+        TierCredentials::Environment => Credentials::Environment,
+        TierCredentials::File => Credentials::File(file.cloned().unwrap_or_default()),
+        TierCredentials::WebIdentity => Credentials::WebIdentity,
+        TierCredentials::Instance => Credentials::Instance,
+    }
+}
+
 fn location(config: &BrokerConfig) -> Location {
-    let tier = &config.tier;
+    let (tier, other) = (&config.tier, &config.other_store);
+    let other = (!other.url.is_empty()).then(|| Location {
+        endpoint: other.endpoint.clone(),
+        region: other.region.clone(),
+        credentials: credentials(other.credentials, other.credentials_file.0.as_ref()),
+        options: ServiceOptions {
+            account: other.account.clone(),
+            virtual_hosted: other.virtual_hosted,
+            ..ServiceOptions::default()
+        },
+        timeout: tier.timeout.duration(),
+        ..Location::new(&other.url)
+    });
     Location {
         url: tier.url.clone(),
         endpoint: tier.endpoint.clone(),
         region: tier.region.clone(),
-        credentials: match tier.credentials {
-            TierCredentials::Environment => Credentials::Environment,
-            TierCredentials::File => {
-                Credentials::File(tier.credentials_file.0.clone().unwrap_or_default())
-            }
-            TierCredentials::WebIdentity => Credentials::WebIdentity,
-            TierCredentials::Instance => Credentials::Instance,
-        },
+        credentials: credentials(tier.credentials, tier.credentials_file.0.as_ref()),
+        others: Vec::from_iter(other),
         options: ServiceOptions {
             account: tier.account.clone(),
             virtual_hosted: tier.virtual_hosted,
@@ -219,6 +234,14 @@ pub(crate) fn open_service(config: &BrokerConfig) -> Result<Option<Arc<Service>>
         true => Ok(()),
         false => location.check_directory(),
     };
+    for other in &location.others {
+        other.open().map_err(|error| {
+            crate::Error::Config(crate::base::config::ConfigError::Conflict {
+                key: "other_store",
+                message: error.to_string().replace("tier.", "other_store."),
+            })
+        })?;
+    }
     match checked.and_then(|()| location.open()) {
         Ok(service) => Ok(Some(Arc::new(service))),
         Err(error) => Err(crate::Error::Config(
@@ -450,15 +473,13 @@ fn remote(
     downloads: &Downloads,
     partition: &Partition,
 ) -> Result<Remote, Error> {
+    let log = (partition.objects_id, &partition.log);
     match &partition.restored {
-        Some(restored) => Remote::restored(
-            &bucket?,
-            &partition.log,
-            &origins(&restored.topic),
-            restored.pointer,
-        )
-        .map(|remote| remote.with_copy(downloads.of(partition))),
-        None => Ok(Remote::new(&bucket?, &partition.log)),
+        Some(restored) => {
+            Remote::restored(&bucket?, log, &origins(&restored.topic), restored.pointer)
+                .map(|remote| remote.with_copy(downloads.of(partition)))
+        }
+        None => Remote::restored(&bucket?, log, &[], None),
     }
 }
 

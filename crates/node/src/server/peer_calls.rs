@@ -264,7 +264,15 @@ impl PeerCalls {
                 let reason = why_not_configured(&node.backup);
                 Ok(encode(Text(reason.unwrap_or_default())))
             }
-            Inbound::Role((), encode) => Ok(encode((**node.topology.role.load()).clone())),
+            Inbound::Role((), encode) => Ok(encode(pb::KnownRole {
+                revision: node.topology.role.load().revision,
+                // A broker without a store has not looked.
+                is_confirmed: node.replicas.tier.store.is_some()
+                    && node
+                        .topology
+                        .is_role_confirmed
+                        .load(std::sync::atomic::Ordering::Relaxed),
+            })),
             Inbound::RestoreProgress((), encode) => {
                 Ok(encode(restore::local_progress(&node.backup)))
             }

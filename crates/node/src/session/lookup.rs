@@ -203,7 +203,7 @@ impl Session {
         if let Some(restored) = &partition.restored
             && restored.is_recent_term_of_source(term)
         {
-            let offset = restored.end;
+            let offset = restored.next;
             return Ok(Some(EpochEnd { epoch, offset }));
         }
         let history = node.replicas.tier.lookups().history(&partition);

@@ -326,6 +326,36 @@ impl Session {
         self.node.lifecycle.reached(Phase::Draining)
     }
 
+    /// # Errors
+    /// `CLUSTER_READ_ONLY` if another cluster is the primary, so that a client must move there.
+    pub fn check_not_standby(&self) -> Result<(), timberline_proto::error::ApiError> {
+        let topology = &self.node.topology;
+        match topology.mode().follows() {
+            true => Err(timberline_state::metadata::role::read_only(
+                &topology.role.load(),
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// Resolves when [`Session::check_not_standby`] fails, with its error.
+    pub fn becomes_standby(
+        &self,
+    ) -> impl Future<Output = timberline_proto::error::ApiError> + Send + use<> {
+        let session = self.clone();
+        async move {
+            let mut revisions = session.node.metadata.revisions();
+            loop {
+                if let Err(error) = session.check_not_standby() {
+                    return error;
+                }
+                if revisions.changed().await.is_err() {
+                    return std::future::pending().await;
+                }
+            }
+        }
+    }
+
     /// Resolves while the disk hangs and other brokers have taken over.
     pub fn withdrawn(&self) -> impl Future<Output = ()> + Send + 'static {
         self.node.lifecycle.withdrawn(true)

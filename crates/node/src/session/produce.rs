@@ -169,8 +169,7 @@ pub(super) fn submit(
     had_time: bool,
     reply_to: ReplyTo<'_>,
 ) -> Result<(), ApiError> {
-    node.directory
-        .check_not_fenced(batch.header().producer_id)?;
+    node.directory.check_client(batch.header().producer_id)?;
     let bytes = batch.bytes().len() as u64;
     let permit = node.budget.reserve(partition, bytes)?;
     let trace = node

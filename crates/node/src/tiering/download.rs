@@ -88,7 +88,11 @@ async fn open(replicas: &LocalReplicas, partition: &Partition) -> Result<(), Err
     let created = spawn_blocking(move || builder.recursive(true).mode(0o700).create(path)).await;
     let created = created.map_err(io::Error::other).flatten();
     created.map_err(|error| Error::Unavailable(format!("{}: {error}", dir.display())))?;
-    let copy = LocalCopy::open(&dir, (partition.topic, partition.number.unsigned_abs())).await?;
+    let copy = LocalCopy::open(
+        &dir,
+        (partition.objects_id, partition.number.unsigned_abs()),
+    )
+    .await?;
     (downloads.copies.lock()).insert(partition.replica, Arc::new(copy));
     Ok(())
 }

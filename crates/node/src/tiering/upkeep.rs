@@ -42,8 +42,9 @@ pub(super) async fn run(
         let mut deleted = HashSet::new();
         loop {
             tokio::time::sleep(delay).await;
-            let (bucket, directory) = (Arc::clone(&store.bucket), Arc::clone(&replicas.directory));
-            let retain = move || bucket.retain_topics(|topic| directory.by_id(topic).is_some());
+            let (bucket, topics) = (Arc::clone(&store.bucket), replicas.directory.topics());
+            let live: HashSet<_> = topics.iter().map(|topic| topic.objects_id).collect();
+            let retain = move || bucket.retain_topics(|topic| live.contains(&topic));
             if !backup.needs_prefetched() {
                 propagate_panic(timberline_runtime::spawn_blocking(retain).await);
             }
@@ -104,13 +105,18 @@ async fn purge(
         return Err("entries of the metadata log are lost".to_owned());
     }
     // A log without a topic is quarantined, and the topic may be restored.
-    let on_disk: HashSet<_> = replicas
-        .store
-        .logs()
-        .iter()
-        .map(|log| log.spec().topic)
-        .collect();
-    topics.retain(|id| !on_disk.contains(id) && controller.metadata.table().topic(*id).is_none());
+    let logs = replicas.store.logs();
+    let live: HashSet<_> = {
+        let table = controller.metadata.table();
+        let quarantined =
+            (logs.iter().map(|log| log.spec().topic)).filter(|id| table.topic(*id).is_none());
+        table
+            .topics()
+            .map(|topic| topic.objects_id())
+            .chain(quarantined)
+            .collect()
+    };
+    topics.retain(|id| !live.contains(id));
     if backup.has_points() && !topics.is_empty() {
         let needed = backup.needed.load_full();
         // A point that is being taken may have the topics.

@@ -43,6 +43,10 @@ pub struct BackupCatalog {
     /// From feature level 10. Ordered by number.
     #[prost(message, repeated, tag = "6")]
     pub states: ::prost::alloc::vec::Vec<PointState>,
+    /// From feature level 22: the points from which another cluster has continued, while either cluster
+    /// may need their objects.
+    #[prost(uint64, repeated, tag = "7")]
+    pub handovers: ::prost::alloc::vec::Vec<u64>,
 }
 /// What is known about a restore point.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -69,6 +73,9 @@ pub struct PointState {
     /// A pack is missing or corrupt, so the next point must refer to no earlier one.
     #[prost(bool, tag = "8")]
     pub has_lost_pack: bool,
+    /// Why the cluster itself has pinned the point.
+    #[prost(string, tag = "9")]
+    pub pin_reason: ::prost::alloc::string::String,
 }
 /// The first damage that was found in a point.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -112,6 +119,11 @@ pub struct UpdatePoints {
     /// Holds to add.
     #[prost(message, repeated, tag = "4")]
     pub holds: ::prost::alloc::vec::Vec<PointHold>,
+    /// Numbers to add to the catalog's `handovers`, and to remove.
+    #[prost(uint64, repeated, tag = "5")]
+    pub new_handovers: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, repeated, tag = "6")]
+    pub ended_handovers: ::prost::alloc::vec::Vec<u64>,
 }
 /// A deleted topic whose objects are kept for the points up to `last_point`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -150,6 +162,9 @@ pub struct RestoredFrom {
     /// From feature level 21: how far new producer IDs are ahead of those that the time alone gives.
     #[prost(int64, tag = "4")]
     pub producer_id_offset: i64,
+    /// From feature level 22, after a promotion: clients' producers without transactions are not fenced.
+    #[prost(bool, tag = "5")]
+    pub admits_idempotent: bool,
 }
 /// How a topic was restored. Only `copied` and `retention_paused` change.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -191,6 +206,16 @@ pub struct TopicRestore {
     pub wanted_factor: i32,
     #[prost(int32, tag = "13")]
     pub granted_factor: i32,
+    /// From feature level 22, after a promotion, which keeps the topic's ID and uses no offset again: the ID
+    /// under which the store has its objects. A former primary has another history under the earlier ones.
+    #[prost(bytes = "bytes", tag = "14")]
+    pub objects_id: ::prost::bytes::Bytes,
+    /// The source has committed nothing after the point.
+    #[prost(bool, tag = "15")]
+    pub is_switchover: bool,
+    /// The ID that clients knew in the point, if that differs from the first origin's.
+    #[prost(bytes = "bytes", tag = "16")]
+    pub source_topic_id: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewedTopic {
@@ -227,6 +252,9 @@ pub struct RestoredPartition {
     /// From feature level 22, if all records are replayed: some of their ages, in offset order.
     #[prost(message, repeated, tag = "4")]
     pub ages: ::prost::alloc::vec::Vec<SourceAge>,
+    /// From feature level 22, after a failover: the number of offsets after `end` that stay unused.
+    #[prost(int64, tag = "5")]
+    pub skipped: i64,
 }
 /// The source had appended all records below `end` by this time.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -874,6 +902,39 @@ pub struct ClusterRole {
     pub replaced_at: ::core::option::Option<PointRef>,
     #[prost(message, optional, tag = "10")]
     pub saved_point: ::core::option::Option<PointRef>,
+    /// From feature level 22: set while a primary still accepts writes before a switchover.
+    #[prost(message, optional, tag = "11")]
+    pub preparation: ::core::option::Option<Preparation>,
+}
+/// The role as one broker has it. Brokers up to 0.1.5 send a `ClusterRole` instead.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KnownRole {
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    /// The broker has evidence that no failover has replaced its cluster.
+    #[prost(bool, tag = "15")]
+    pub is_confirmed: bool,
+}
+/// Asks the standby to look for all objects again.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Preparation {
+    /// Identifies the request.
+    #[prost(int64, tag = "1")]
+    pub began_ms: i64,
+    #[prost(int64, tag = "2")]
+    pub pause_ms: i64,
+    /// This point or a later one must be complete.
+    #[prost(uint64, tag = "3")]
+    pub first_point: u64,
+}
+/// The standby's response to a `Preparation`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Readiness {
+    #[prost(int64, tag = "1")]
+    pub began_ms: i64,
+    /// Absent while the standby is searching. Empty if it has found a complete point.
+    #[prost(string, optional, tag = "2")]
+    pub problem: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// The other cluster of a pair.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -909,6 +970,14 @@ pub struct PublishedRole {
     /// On a standby: the newest point of the primary that it has verified.
     #[prost(message, optional, tag = "3")]
     pub verified: ::core::option::Option<PointRef>,
+    #[prost(message, optional, tag = "4")]
+    pub readiness: ::core::option::Option<Readiness>,
+    /// No topic or restore point of this cluster needs an object of its peer.
+    #[prost(bool, tag = "5")]
+    pub is_independent: bool,
+    /// On a standby: a failover would keep the writes before this time.
+    #[prost(int64, optional, tag = "6")]
+    pub safe_ms: ::core::option::Option<i64>,
 }
 /// The cluster's store is the location that has the marker with this ID.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -10761,6 +10761,9 @@ pub struct RestorePoint {
     /// When the rollback abandoned the point, in Unix milliseconds.
     #[prost(int64, optional, tag = "8")]
     pub abandoned_ms: ::core::option::Option<i64>,
+    /// Why the point is pinned.
+    #[prost(string, tag = "9")]
+    pub pin_reason: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListRestorePointsRequest {}
@@ -12274,7 +12277,7 @@ pub struct RoleStatus {
     /// last reported.
     #[prost(message, optional, tag = "4")]
     pub verified_point: ::core::option::Option<RestorePoint>,
-    /// The age of that point. A failover now would lose at most the writes of this period.
+    /// The age of that point, or of an earlier one with `backup.replication_delay`. A failover now would lose at most the writes of this period.
     #[prost(int64, optional, tag = "5")]
     pub loss_ms: ::core::option::Option<i64>,
     /// What keeps the cluster from following, or a switchover or failover from working.
@@ -12327,6 +12330,9 @@ pub struct FailOverRequest {
     /// Do not restore the users.
     #[prost(bool, tag = "2")]
     pub without_users: bool,
+    /// The number of the restore point. By default, the newest complete one.
+    #[prost(uint64, optional, tag = "3")]
+    pub number: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FailOverResponse {
@@ -12335,7 +12341,7 @@ pub struct FailOverResponse {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SwitchOverRequest {
-    /// The switchover is cancelled after this time. 0 means a minute.
+    /// The switchover is cancelled if it would stop writes for longer. 0 means a minute.
     #[prost(int64, tag = "1")]
     pub timeout_ms: i64,
     /// Cancel the running switchover instead, unless the standby has already taken over.
@@ -12344,6 +12350,13 @@ pub struct SwitchOverRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SwitchOverResponse {
+    #[prost(message, optional, tag = "1")]
+    pub status: ::core::option::Option<RoleStatus>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResumePrimaryRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResumePrimaryResponse {
     #[prost(message, optional, tag = "1")]
     pub status: ::core::option::Option<RoleStatus>,
 }
@@ -12358,7 +12371,7 @@ pub struct DetachClusterResponse {
     #[prost(message, optional, tag = "1")]
     pub status: ::core::option::Option<RoleStatus>,
 }
-/// Only a primary accepts writes.
+/// Only a primary accepts writes, also while it is preparing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum RoleState {
@@ -12373,6 +12386,8 @@ pub enum RoleState {
     /// A failover has replaced this cluster, which is saving its last state.
     Fenced = 5,
     Standby = 6,
+    /// A switchover waits until the standby has looked for all objects again.
+    Preparing = 7,
 }
 impl RoleState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -12388,6 +12403,7 @@ impl RoleState {
             Self::Withdrawn => "ROLE_STATE_WITHDRAWN",
             Self::Fenced => "ROLE_STATE_FENCED",
             Self::Standby => "ROLE_STATE_STANDBY",
+            Self::Preparing => "ROLE_STATE_PREPARING",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -12400,6 +12416,7 @@ impl RoleState {
             "ROLE_STATE_WITHDRAWN" => Some(Self::Withdrawn),
             "ROLE_STATE_FENCED" => Some(Self::Fenced),
             "ROLE_STATE_STANDBY" => Some(Self::Standby),
+            "ROLE_STATE_PREPARING" => Some(Self::Preparing),
             _ => None,
         }
     }
@@ -12579,7 +12596,7 @@ pub mod standby_service_client {
             let untyped = req.map(crate::unary::Outgoing::new);
             crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
-        /// Promotes this standby, from the newest restore point that it has verified.
+        /// Promotes this standby, from the newest restore point that is complete.
         pub async fn fail_over(
             &mut self,
             request: impl tonic::IntoRequest<super::FailOverRequest>,
@@ -12628,6 +12645,34 @@ pub mod standby_service_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.StandbyService", "SwitchOver"));
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
+        }
+        /// Lets a primary that has returned from an outage accept writes, although it has no news of its standby.
+        pub async fn resume_primary(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ResumePrimaryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ResumePrimaryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.StandbyService/ResumePrimary",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.StandbyService", "ResumePrimary"),
+                );
             let untyped = req.map(crate::unary::Outgoing::new);
             crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
@@ -12698,7 +12743,7 @@ pub mod standby_service_server {
             tonic::Response<super::RegisterStandbyResponse>,
             tonic::Status,
         >;
-        /// Promotes this standby, from the newest restore point that it has verified.
+        /// Promotes this standby, from the newest restore point that is complete.
         async fn fail_over(
             &self,
             request: tonic::Request<super::FailOverRequest>,
@@ -12712,6 +12757,14 @@ pub mod standby_service_server {
             request: tonic::Request<super::SwitchOverRequest>,
         ) -> std::result::Result<
             tonic::Response<super::SwitchOverResponse>,
+            tonic::Status,
+        >;
+        /// Lets a primary that has returned from an outage accept writes, although it has no news of its standby.
+        async fn resume_primary(
+            &self,
+            request: tonic::Request<super::ResumePrimaryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ResumePrimaryResponse>,
             tonic::Status,
         >;
         /// Makes this cluster a primary that has no standby.
@@ -13012,6 +13065,51 @@ pub mod standby_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SwitchOverSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.StandbyService/ResumePrimary" => {
+                    #[allow(non_camel_case_types)]
+                    struct ResumePrimarySvc<T: StandbyService>(pub Arc<T>);
+                    impl<
+                        T: StandbyService,
+                    > tonic::server::UnaryService<super::ResumePrimaryRequest>
+                    for ResumePrimarySvc<T> {
+                        type Response = super::ResumePrimaryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ResumePrimaryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StandbyService>::resume_primary(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ResumePrimarySvc(inner);
                         let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

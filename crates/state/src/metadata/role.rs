@@ -1,9 +1,9 @@
 //! The role of a cluster in a pair of a primary and a standby, as pure functions. See ADR 0085.
 //!
 //! ```text
-//! switchover  PRIMARY ─► FROZEN ─► OFFERED ─► STANDBY      STANDBY ─► PRIMARY
-//! cancelled   PRIMARY ◄─ FROZEN    OFFERED ─► WITHDRAWN ─► PRIMARY
-//! failover    any ─► FENCED ─► STANDBY                     STANDBY ─► PRIMARY
+//! switchover  PRIMARY ─► PREPARING ─► FROZEN ─► OFFERED ─► STANDBY      STANDBY ─► PRIMARY
+//! cancelled   PREPARING, FROZEN ─► PRIMARY      OFFERED ─► WITHDRAWN ─► PRIMARY
+//! failover    any ─► FENCED ─► STANDBY                                  STANDBY ─► PRIMARY
 //! ```
 //!
 //! Each cluster publishes its role in its own store and reads the other's, possibly an old version.
@@ -11,24 +11,22 @@
 //! **Invariant.** An offer names one revision of the standby's role, and the standby accepts it only
 //! at that revision. The primary resumes only after it has read a later revision without a promotion.
 
+pub mod handovers;
+mod mode;
+
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, ClusterRole, metadata_command::Command};
-use timberline_proto::levels::STANDBY_LEVEL;
-use timberline_proto::v1::RoleState::{self, Fenced, Frozen, Offered, Primary, Standby, Withdrawn};
+use timberline_proto::levels::{HANDOVER_LEVEL, STANDBY_LEVEL};
 
+use self::mode::entered;
+pub use self::mode::{Mode, Offer, mode};
 use super::table::Table;
 use crate::topic::name::is_internal;
 
 const TIMED_OUT: &str =
     "the standby did not take over before the switchover was cancelled or timed out";
-
-/// The state of a role. A cluster that has never had one is a primary.
-pub fn state(role: &ClusterRole) -> RoleState {
-    match role.revision {
-        0 => Primary,
-        _ => role.state(),
-    }
-}
+/// How long a standby may search for its objects before a switchover.
+const PREPARATION_MS_MAX: i64 = 3_600_000;
 
 /// `WRONG_ROLE`.
 pub fn wrong_role(message: impl Into<String>) -> ApiError {
@@ -38,23 +36,27 @@ pub fn wrong_role(message: impl Into<String>) -> ApiError {
 /// Why the cluster accepts no writes.
 pub fn why_read_only(role: &ClusterRole) -> Option<String> {
     let peer = role.peer.as_ref().map_or("", |peer| &peer.cluster_id);
-    Some(match (state(role), role.replaced_at) {
-        (Primary, _) => return None,
-        (_, Some(at)) => format!(
+    Some(match (mode(role), role.replaced_at) {
+        (Mode::Primary | Mode::Preparing(_), _) => return None,
+        (Mode::Frozen { .. } | Mode::Offered(_) | Mode::Withdrawn(_), _) => {
+            format!("this cluster is switching over to cluster {peer}")
+        }
+        (Mode::Fenced | Mode::Standby, Some(at)) => format!(
             "cluster {peer} has replaced this one as the primary, from restore point {}",
             at.number
         ),
-        _ if role.switchover.is_some() => {
-            format!("this cluster is switching over to cluster {peer}")
+        (Mode::Fenced | Mode::Standby, None) => {
+            format!("this cluster is a standby of cluster {peer}")
         }
-        _ => format!("this cluster is a standby of cluster {peer}"),
     })
 }
 
+/// Why a broker refuses writes although its metadata says that the cluster is the primary.
+pub const UNCONFIRMED: &str = "the cluster has been down, and accepts no writes until the standby's store shows that no failover has replaced it; if the standby is down and was not promoted, run `timberline standby resume`";
+
 /// `CLUSTER_READ_ONLY`.
 pub fn read_only(role: &ClusterRole) -> ApiError {
-    let unconfirmed = || "the broker has yet to confirm that its cluster is the primary".to_owned();
-    let why = why_read_only(role).unwrap_or_else(unconfirmed);
+    let why = why_read_only(role).unwrap_or_else(|| UNCONFIRMED.to_owned());
     ApiError::new(Reason::ClusterReadOnly, why)
 }
 
@@ -65,7 +67,7 @@ pub fn read_only(role: &ClusterRole) -> ApiError {
 pub fn check_writable(role: &ClusterRole) -> Result<(), ApiError> {
     match why_read_only(role) {
         None => Ok(()),
-        Some(_) if role.switchover.is_some() => Err(read_only(role)),
+        Some(_) if mode(role).is_paused() => Err(read_only(role)),
         Some(why) => Err(wrong_role(why)),
     }
 }
@@ -81,7 +83,7 @@ pub fn check_command(role: &ClusterRole, command: &Command) -> Result<(), ApiErr
         Command::SetGroupConfig(_) => true,
         Command::RestoreTopics(restore) => restore.role.is_none(),
         Command::AlterUser(_) | Command::AlterAcls(_) | Command::AlterQuota(_) => {
-            role.switchover.is_some()
+            mode(role).is_paused()
         }
         _ => false,
     };
@@ -91,34 +93,15 @@ pub fn check_command(role: &ClusterRole, command: &Command) -> Result<(), ApiErr
     }
 }
 
-/// The next revision of a role.
-fn changed(role: &ClusterRole, state: RoleState) -> ClusterRole {
-    ClusterRole {
-        revision: role.revision + 1,
-        state: state.into(),
-        ..role.clone()
-    }
-}
-
-fn with_switchover(role: &ClusterRole, state: RoleState, at: pb::Switchover) -> ClusterRole {
-    ClusterRole {
-        switchover: Some(at),
-        cancellation: String::new(),
-        ..changed(role, state)
-    }
-}
-
 /// Ends a switchover without a promotion. On a standby, this voids every offer.
 pub fn cancelled(role: &ClusterRole, reason: &str) -> ClusterRole {
-    let next = if state(role) == Standby {
-        Standby
-    } else {
-        Primary
+    let next = match mode(role) {
+        Mode::Standby => Mode::Standby,
+        _ => Mode::Primary,
     };
     ClusterRole {
-        switchover: None,
         cancellation: reason.to_owned(),
-        ..changed(role, next)
+        ..entered(role, next)
     }
 }
 
@@ -144,7 +127,7 @@ pub fn follow(table: &Table, mut primary: pb::RolePeer) -> Result<ClusterRole, A
     check_level(table)?;
     let role = table.role();
     match &role.peer {
-        Some(peer) if state(role) == Standby && peer.cluster_id == primary.cluster_id => {
+        Some(peer) if mode(role) == Mode::Standby && peer.cluster_id == primary.cluster_id => {
             primary.first_point = primary.first_point.max(peer.first_point);
         }
         Some(peer) => {
@@ -162,7 +145,7 @@ pub fn follow(table: &Table, mut primary: pb::RolePeer) -> Result<ClusterRole, A
     }
     Ok(ClusterRole {
         peer: Some(primary),
-        ..changed(role, Standby)
+        ..entered(role, Mode::Standby)
     })
 }
 
@@ -173,11 +156,11 @@ pub fn follow(table: &Table, mut primary: pb::RolePeer) -> Result<ClusterRole, A
 pub fn register(table: &Table, standby: pb::RolePeer) -> Result<ClusterRole, ApiError> {
     check_level(table)?;
     let role = table.role();
-    if is_paired_with(role, &standby.cluster_id) && state(role) != Standby {
+    if is_paired_with(role, &standby.cluster_id) && mode(role) != Mode::Standby {
         // A switchover may be waiting, because the standby's store has moved.
         return Ok(ClusterRole {
             peer: Some(standby),
-            ..changed(role, state(role))
+            ..entered(role, mode(role))
         });
     }
     check_writable(role)?;
@@ -188,7 +171,7 @@ pub fn register(table: &Table, standby: pb::RolePeer) -> Result<ClusterRole, Api
         ))),
         None => Ok(ClusterRole {
             peer: Some(standby),
-            ..changed(role, Primary)
+            ..entered(role, Mode::Primary)
         }),
     }
 }
@@ -197,11 +180,10 @@ pub fn register(table: &Table, standby: pb::RolePeer) -> Result<ClusterRole, Api
 fn new_primary(table: &Table) -> ClusterRole {
     ClusterRole {
         first_point: table.backup().last_number() + 1,
-        switchover: None,
         cancellation: String::new(),
         replaced_at: None,
         saved_point: None,
-        ..changed(table.role(), Primary)
+        ..entered(table.role(), Mode::Primary)
     }
 }
 
@@ -212,9 +194,9 @@ fn new_primary(table: &Table) -> ClusterRole {
 pub fn detach(table: &Table, is_forced: bool) -> Result<ClusterRole, ApiError> {
     check_level(table)?;
     let role = table.role();
-    let detached = match state(role) {
-        Primary | Frozen => cancelled(role, ""),
-        Standby if role.replaced_at.is_none() => new_primary(table),
+    let detached = match mode(role) {
+        Mode::Primary | Mode::Preparing(_) | Mode::Frozen { .. } => cancelled(role, ""),
+        Mode::Standby if role.replaced_at.is_none() => new_primary(table),
         _ if is_forced => new_primary(table),
         _ => {
             return Err(wrong_role(format!(
@@ -238,42 +220,61 @@ pub fn promoted(table: &Table, primary: &str, point: pb::PointRef) -> ClusterRol
     }
 }
 
-/// The role of a primary that begins a switchover.
-pub fn frozen(role: &ClusterRole, deadline_ms: i64) -> ClusterRole {
-    let switchover = pb::Switchover {
-        deadline_ms,
-        ..pb::Switchover::default()
+/// The role of a primary that begins a switchover, which may stop writes for `pause_ms`.
+///
+/// # Errors
+/// `NOT_SUPPORTED`.
+pub fn preparing(table: &Table, now_ms: i64, pause_ms: i64) -> Result<ClusterRole, ApiError> {
+    if table.feature_level() < HANDOVER_LEVEL {
+        let message = format!(
+            "a switchover requires feature level {HANDOVER_LEVEL}; see `timberline cluster level`"
+        );
+        return Err(ApiError::new(Reason::NotSupported, message));
+    }
+    let preparation = pb::Preparation {
+        began_ms: now_ms,
+        pause_ms,
+        first_point: table.backup().last_number(),
     };
-    with_switchover(role, Frozen, switchover)
+    Ok(ClusterRole {
+        cancellation: String::new(),
+        ..entered(table.role(), Mode::Preparing(preparation))
+    })
 }
 
 /// Ends a switchover as far as the primary can without its standby. `None` if nothing changes.
 pub fn give_up(role: &ClusterRole, reason: &str) -> Option<ClusterRole> {
-    match state(role) {
-        Frozen => Some(cancelled(role, reason)),
-        Offered => Some(changed(role, Withdrawn)),
-        _ => None,
+    match mode(role) {
+        Mode::Preparing(_) | Mode::Frozen { .. } => Some(cancelled(role, reason)),
+        Mode::Offered(offer) => Some(entered(role, Mode::Withdrawn(offer))),
+        Mode::Primary | Mode::Withdrawn(_) | Mode::Fenced | Mode::Standby => None,
     }
 }
 
 /// Whether the cluster has stopped accepting writes, and has yet to take a point with all of them.
 pub fn needs_last_point(role: &ClusterRole) -> bool {
-    match role.switchover {
-        Some(switchover) => switchover.last_point.is_none(),
-        None => state(role) == Fenced,
-    }
+    matches!(
+        mode(role),
+        Mode::Frozen {
+            last_point: None,
+            ..
+        } | Mode::Fenced
+    )
 }
 
 /// The role after that point has been taken.
 pub fn with_last_point(role: &ClusterRole, point: pb::PointRef) -> ClusterRole {
-    match role.switchover {
-        Some(mut switchover) => {
-            switchover.last_point = Some(point);
-            with_switchover(role, Frozen, switchover)
-        }
-        None => ClusterRole {
+    match mode(role) {
+        Mode::Frozen { deadline_ms, .. } => entered(
+            role,
+            Mode::Frozen {
+                deadline_ms,
+                last_point: Some(point),
+            },
+        ),
+        _ => ClusterRole {
             saved_point: Some(point),
-            ..changed(role, Standby)
+            ..entered(role, Mode::Standby)
         },
     }
 }
@@ -296,65 +297,105 @@ pub fn step(
 ) -> Step {
     let peer = published.and_then(|at| at.role.as_ref());
     let change = |role: Option<ClusterRole>| role.map_or(Step::Wait, |at| Step::Change(at.into()));
-    match state(role) {
-        Standby => {
-            let peer = peer.filter(|peer| is_paired_with(peer, me));
-            let offer = peer.and_then(|peer| Some((state(peer), peer.switchover?)));
-            match offer.filter(|(_, offer)| offer.standby_revision == role.revision) {
-                Some((Offered, offer)) => {
-                    (offer.last_point).map_or(Step::Wait, |point| Step::Promote(point.number))
-                }
-                Some((Withdrawn, _)) => change(Some(cancelled(role, TIMED_OUT))),
-                _ => Step::Wait,
+    if let Some(next) = peer.and_then(|peer| replaced(role, me, peer)) {
+        return change(Some(next));
+    }
+    let paired = peer.filter(|peer| is_paired_with(peer, me));
+    let standby = paired.filter(|peer| mode(peer) == Mode::Standby);
+    match mode(role) {
+        Mode::Primary | Mode::Fenced => Step::Wait,
+        Mode::Standby => match paired.map(mode) {
+            Some(Mode::Offered(offer)) if offer.standby_revision == role.revision => {
+                Step::Promote(offer.last_point.number)
             }
+            Some(Mode::Withdrawn(offer)) if offer.standby_revision == role.revision => {
+                change(Some(cancelled(role, TIMED_OUT)))
+            }
+            _ => Step::Wait,
+        },
+        Mode::Preparing(asked) => {
+            let readiness = standby.and(published).and_then(|at| at.readiness.as_ref());
+            change(prepared(role, asked, readiness, now_ms))
         }
-        Fenced => Step::Wait,
-        _ => change(
-            (peer.and_then(|peer| replaced(role, me, peer)))
-                .or_else(|| advance_switchover(role, me, published, now_ms)),
+        Mode::Frozen { deadline_ms, .. } if now_ms >= deadline_ms => {
+            change(give_up(role, TIMED_OUT))
+        }
+        Mode::Frozen {
+            deadline_ms,
+            last_point,
+        } => {
+            let verified = published
+                .and_then(|at| at.verified)
+                .map(|point| point.number);
+            let last_point = last_point.filter(|last| verified >= Some(last.number));
+            change(standby.zip(last_point).map(|(standby, last_point)| {
+                let standby_revision = standby.revision;
+                entered(
+                    role,
+                    Mode::Offered(Offer {
+                        deadline_ms,
+                        last_point,
+                        standby_revision,
+                    }),
+                )
+            }))
+        }
+        Mode::Offered(offer) | Mode::Withdrawn(offer) => change(
+            match peer.filter(|peer| peer.revision > offer.standby_revision) {
+                Some(peer) if peer.cancellation.is_empty() => {
+                    Some(cancelled(role, "the standby's role has changed"))
+                }
+                Some(peer) => Some(cancelled(role, &peer.cancellation)),
+                None => give_up(role, TIMED_OUT).filter(|_| now_ms >= offer.deadline_ms),
+            },
         ),
     }
 }
 
 /// The role of a primary whose peer has been promoted from one of its current points.
-fn replaced(role: &ClusterRole, me: &str, peer: &ClusterRole) -> Option<ClusterRole> {
+pub fn replaced(role: &ClusterRole, me: &str, peer: &ClusterRole) -> Option<ClusterRole> {
     let is_current = |at: &pb::PointRef| peer.promoted_from == me && at.number >= role.first_point;
     let point = peer.promoted_at.filter(is_current)?;
-    let last_point = role.switchover.and_then(|at| at.last_point);
+    let last_point = match mode(role) {
+        Mode::Fenced | Mode::Standby => return None,
+        Mode::Primary | Mode::Preparing(_) => None,
+        Mode::Frozen { last_point, .. } => last_point,
+        Mode::Offered(offer) | Mode::Withdrawn(offer) => Some(offer.last_point),
+    };
     let is_complete = last_point.is_some_and(|last| last.number <= point.number);
     Some(ClusterRole {
         peer: role.peer.clone().map(|known| pb::RolePeer {
             first_point: peer.first_point,
             ..known
         }),
-        switchover: None,
         cancellation: String::new(),
         replaced_at: Some(point),
-        ..changed(role, if is_complete { Standby } else { Fenced })
+        ..entered(
+            role,
+            if is_complete {
+                Mode::Standby
+            } else {
+                Mode::Fenced
+            },
+        )
     })
 }
 
-fn advance_switchover(
+/// Stops writes only for a switchover that can succeed.
+fn prepared(
     role: &ClusterRole,
-    me: &str,
-    published: Option<&pb::PublishedRole>,
+    asked: pb::Preparation,
+    readiness: Option<&pb::Readiness>,
     now_ms: i64,
 ) -> Option<ClusterRole> {
-    let (mut switchover, peer) = (role.switchover?, published.and_then(|at| at.role.as_ref()));
-    if state(role) != Frozen
-        && let Some(peer) = peer.filter(|peer| peer.revision > switchover.standby_revision)
-    {
-        let reason = Some(peer.cancellation.as_str()).filter(|text| !text.is_empty());
-        return Some(cancelled(
-            role,
-            reason.unwrap_or("the standby's role has changed"),
-        ));
+    let waited_ms = now_ms - asked.began_ms;
+    match readiness.filter(|at| at.began_ms == asked.began_ms).map(|at| at.problem.as_deref()) {
+        // A response takes two trips between the stores, and the pause takes three.
+        None => (3 * waited_ms > 2 * asked.pause_ms).then(|| {
+            cancelled(role, "the standby did not respond in time for so short a pause; it must run this release, and --max-pause must exceed three times the delay of the stores' replication")
+        }),
+        Some(None) => (waited_ms > PREPARATION_MS_MAX).then(|| cancelled(role, TIMED_OUT)),
+        Some(Some("")) => Some(entered(role, Mode::Frozen { deadline_ms: now_ms + asked.pause_ms, last_point: None })),
+        Some(Some(problem)) => Some(cancelled(role, &format!("the standby could not take over: {problem}"))),
     }
-    if now_ms >= switchover.deadline_ms {
-        return give_up(role, TIMED_OUT);
-    }
-    let standby = peer.filter(|peer| state(peer) == Standby && is_paired_with(peer, me))?;
-    let has_last_point = published?.verified?.number >= switchover.last_point?.number;
-    switchover.standby_revision = standby.revision;
-    (state(role) == Frozen && has_last_point).then(|| with_switchover(role, Offered, switchover))
 }

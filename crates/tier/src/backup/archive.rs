@@ -305,13 +305,17 @@ pub struct Checked {
 }
 
 impl PointInfo {
-    /// The URLs of the clusters other than `cluster` whose objects the point needs. `url` is that of
-    /// the point's own store.
+    /// The URLs of the other clusters whose objects the point needs, and that of `cluster` if it has
+    /// inherited its own objects from one of them. `url` is that of the point's own store.
     pub fn sources(&self, url: &str, cluster: &str) -> Vec<String> {
-        let origins = self.topics.iter().flat_map(|topic| &topic.origins);
-        let others = origins.filter(|origin| origin.cluster != cluster);
+        let others = (self.topics.iter()).flat_map(|topic| {
+            topic
+                .origins
+                .iter()
+                .skip_while(|origin| origin.cluster == cluster)
+        });
         let urls = others.map(|origin| {
-            let store = if origin.url.is_empty() {
+            let store = if origin.url.is_empty() || origin.cluster == cluster {
                 url
             } else {
                 &origin.url

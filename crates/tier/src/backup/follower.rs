@@ -1,6 +1,8 @@
 //! Finds the newest complete point of a running cluster, in a store whose objects may arrive late
 //! and in any order. Also reads and writes the object with a cluster's role.
 
+use std::ops::RangeInclusive;
+
 use futures::TryStreamExt;
 use prost::Message;
 
@@ -9,14 +11,10 @@ use super::format::{POINTS, PointId, PointInfo, ROLE};
 use super::inventory::Inventory;
 use crate::error::{Error, Result};
 
-/// After this many checks, all objects are looked up again. That also bounds the memory.
-const CHECKS_PER_INVENTORY: u32 = 2000;
-
-/// Verifies each object of a cluster's points once.
+/// Verifies each object of a cluster's points once. Only a new follower notices that one has gone.
 pub struct Follower {
     archive: Archive,
     inventory: Inventory,
-    checks: u32,
 }
 
 impl Follower {
@@ -25,26 +23,36 @@ impl Follower {
         Follower {
             archive: archive.clone(),
             inventory: Inventory::on_demand(archive),
-            checks: 0,
         }
     }
 
-    /// Returns a complete point whose number is at least `first`, and what the newest point lacks.
-    ///
-    /// Points are tried at doubling distances from the newest, so a late store costs few checks.
-    /// Repeated calls with a rising `first` reach the newest complete point.
+    /// Returns the newest complete point with one of these numbers, and what the newest point lacks.
     ///
     /// # Errors
     /// The store's error.
-    pub async fn find(&mut self, first: u64) -> Result<(Option<PointInfo>, Option<String>)> {
-        if self.checks >= CHECKS_PER_INVENTORY {
-            *self = Follower::new(&self.archive);
-        }
-        let (points, mut lacking) = (self.archive.points_from(first).await?, None);
+    pub async fn find(
+        &mut self,
+        numbers: RangeInclusive<u64>,
+    ) -> Result<(Option<PointInfo>, Option<String>)> {
+        let mut points = self.archive.points_from(*numbers.start()).await?;
+        points.retain(|point| numbers.contains(&point.number));
         self.inventory.refresh();
+        let (mut found, lacking) = self.find_any(&points).await?;
+        while let Some(number) = found.as_ref().map(|point| point.id.number) {
+            points.retain(|point| point.number > number);
+            match self.find_any(&points).await?.0 {
+                Some(later) => found = Some(later),
+                None => break,
+            }
+        }
+        Ok((found, lacking))
+    }
+
+    /// Points are tried at doubling distances from the newest, so a late store costs few checks.
+    async fn find_any(&self, points: &[PointId]) -> Result<(Option<PointInfo>, Option<String>)> {
+        let mut lacking = None;
         let (mut next, mut distance) = (points.len().checked_sub(1), 1);
         while let Some(at) = next {
-            self.checks += 1;
             let (point, losses) = self.inventory.check(points[at], &|_| true, true).await?;
             let Some(loss) = losses.first() else {
                 return Ok((point.map(|point| point.info), lacking));

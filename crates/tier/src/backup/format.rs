@@ -217,6 +217,9 @@ pub struct PointStatus {
     /// The known corruption, which a listing does not show.
     #[prost(message, repeated, tag = "9")]
     pub corrupt: Vec<CorruptRange>,
+    /// Why the point is pinned.
+    #[prost(string, tag = "10")]
+    pub pin_reason: String,
 }
 
 /// Offsets whose object is corrupt.
@@ -268,7 +271,7 @@ pub(super) struct Statuses {
 /// A topic in a restore point.
 #[derive(Clone, PartialEq, Message)]
 pub struct SavedTopic {
-    /// The topic ID.
+    /// The ID under which the store has the topic's logs.
     #[prost(bytes = "bytes", tag = "1")]
     pub id: Bytes,
     /// The topic's name.
@@ -286,10 +289,18 @@ pub struct SavedTopic {
     /// Set if the topic was restored and still used objects of its origins.
     #[prost(message, repeated, tag = "6")]
     pub origins: Vec<Origin>,
+    /// The ID that clients know, if that is another.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub known_id: Bytes,
 }
 
 impl SavedTopic {
-    /// The topic ID, or nil if it is malformed.
+    /// The ID that clients and the coordinators' logs have.
+    pub fn topic_id(&self) -> Uuid {
+        Uuid::from_slice(&self.known_id).unwrap_or_else(|_| self.uuid())
+    }
+
+    /// [`SavedTopic::id`], or nil if it is malformed.
     pub fn uuid(&self) -> Uuid {
         Uuid::from_slice(&self.id).unwrap_or_default()
     }
@@ -313,6 +324,7 @@ mod tests {
         let crc = crate::format::tail_crc(stored);
         let read: Statuses = crate::format::decode_tail("status", stored, crc).unwrap();
         let expected = PointStatus {
+            pin_reason: String::new(),
             id: PointId {
                 number: 3,
                 time_ms: 30,

@@ -106,9 +106,9 @@ impl Retained {
         (!self.unknown.contains(&partition)).then_some(kept)
     }
 
-    /// What a sweep of the log must keep. `None` if that is everything.
-    pub fn horizon(&self, log: &RaftLog) -> Option<Horizon> {
-        let partition = (log.spec().topic, log.spec().partition);
+    /// What a sweep must keep of a log whose objects have the ID `topic`. `None` if that is everything.
+    pub fn horizon(&self, topic: Uuid, log: &RaftLog) -> Option<Horizon> {
+        let partition = (topic, log.spec().partition);
         Some(Horizon {
             oldest: match &self.oldest {
                 Some((_, pointers)) => *pointers.get(&partition)?,
@@ -121,8 +121,8 @@ impl Retained {
 
     /// Like [`Retained::horizon`] if the oldest point is also the last, except that it loses the
     /// records that the log has deleted, `wait_ms` from now.
-    pub fn horizon_of_log(&self, log: &RaftLog, wait_ms: u64) -> Option<Horizon> {
-        let partition = (log.spec().topic, log.spec().partition);
+    pub fn horizon_of_log(&self, topic: Uuid, log: &RaftLog, wait_ms: u64) -> Option<Horizon> {
+        let partition = (topic, log.spec().partition);
         let last = self.oldest.as_ref();
         Some(Horizon {
             kept: self.kept_of(partition)?,

@@ -256,19 +256,12 @@ impl SavedLog {
     /// As [`SavedLog::read`].
     pub async fn replay(&self, mut offset: i64) -> Result<Vec<Batch>> {
         let (read, mut batches) = (self.read(offset).await?, Vec::new());
-        let fill = |batches: &mut Vec<Batch>, mut gap: Range<i64>| {
-            while !gap.is_empty() {
-                let count = (gap.end - gap.start).min(i32::MAX.into());
-                batches.push(Batch::empty(gap.start, count as i32 - 1, 0));
-                gap.start += count;
-            }
-        };
         if read.is_empty() {
-            fill(&mut batches, offset..self.entry.end);
+            batches.extend(Batch::gap(offset..self.entry.end));
         }
         for batch in read {
             let header = *batch.header();
-            fill(&mut batches, offset..header.base_offset);
+            batches.extend(Batch::gap(offset..header.base_offset));
             offset = header.next_offset();
             // The ID must stay, because a transaction may begin in the uploaded records. Each batch
             // ends at the highest sequence, so that the producer can start at 0 in a restored topic.

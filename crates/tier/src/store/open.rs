@@ -55,6 +55,8 @@ pub struct Location {
     pub timeout: Duration,
     /// Maximum bytes uploaded per second.
     pub upload_rate: Option<u64>,
+    /// Stores with settings of their own.
+    pub others: Vec<Location>,
 }
 
 /// Whether this can be the name of a bucket, an account or a region.
@@ -89,18 +91,37 @@ impl Location {
             options: ServiceOptions::default(),
             timeout: Duration::from_secs(30),
             upload_rate: None,
+            others: Vec::new(),
         }
     }
 
-    /// Another store with the same settings. One provider's endpoint is not used for another.
+    /// Another store, with the settings of the known one that contains it, or else with these. One
+    /// provider's endpoint is not used for another.
     pub fn at(&self, url: &str) -> Location {
-        let mut other = self.clone();
-        url.clone_into(&mut other.url);
-        let is_cloud = matches!(self.kind(), Some(Kind::S3 | Kind::Azure | Kind::Google));
-        if is_cloud && other.kind() != self.kind() {
+        let mut own = self.clone();
+        let mut known = std::mem::take(&mut own.others);
+        known.retain(|other| other.url != own.url);
+        known.push(own);
+        let containing = known.iter().filter(|store| store.contains(url));
+        let model = containing
+            .max_by_key(|store| store.url.len())
+            .unwrap_or(self);
+        let mut other = Location {
+            url: url.to_owned(),
+            ..model.clone()
+        };
+        let is_cloud = matches!(model.kind(), Some(Kind::S3 | Kind::Azure | Kind::Google));
+        if is_cloud && other.kind() != model.kind() {
             other.endpoint.clear();
         }
+        other.others = known;
         other
+    }
+
+    /// Whether a URL is this store's or below it.
+    pub fn contains(&self, url: &str) -> bool {
+        let rest = url.strip_prefix(self.url.trim_end_matches('/'));
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
     pub(crate) fn kind(&self) -> Option<Kind> {
@@ -182,6 +203,20 @@ mod tests {
             assert_eq!(error.key, "tier.url", "{url}");
             assert!(!error.message.contains("secret"));
         }
+    }
+
+    #[test]
+    fn each_store_has_its_own_settings() {
+        let in_region = |url: &str, region: &str| Location {
+            region: region.to_owned(),
+            ..Location::new(url)
+        };
+        let mut own = in_region("s3://east/prod", "own");
+        own.others.push(in_region("s3://west/", "other"));
+        let other = own.at("s3://west/prod/id");
+        assert_eq!(other.region, "other");
+        assert_eq!(own.at("s3://western/prod").region, "own");
+        assert_eq!(other.at("s3://east/prod").region, "own");
     }
 
     #[test]

@@ -88,7 +88,7 @@ fn restored_topic(
             pointer: (log.pointer().filter(|_| !is_local))
                 .map(|pointer| pointer.to_bytes())
                 .unwrap_or_default(),
-            ages: Vec::new(),
+            ..pb::RestoredPartition::default()
         });
     }
     let source = Origin {
@@ -114,14 +114,14 @@ fn restored_topic(
     let committing = committing
         .iter()
         .filter(|(_, participant)| match participant {
-            Participant::Records(topic, _) => *topic == saved.uuid(),
+            Participant::Records(topic, _) => *topic == saved.topic_id(),
             Participant::Offsets(_) => is_groups,
         });
     let mut committing: Vec<_> = committing.map(|(producer, _)| *producer).collect();
     committing.dedup();
     Ok(pb::CreateTopic {
         name: saved.name.clone(),
-        topic_id: saved.id.clone(),
+        topic_id: id_bytes(saved.topic_id()),
         partitions: Vec::new(),
         replication_factor: if is_restored_internal(&saved.name) {
             0
@@ -135,6 +135,7 @@ fn restored_topic(
             point: Some(point_ref(point.info().id)),
             partitions,
             committing,
+            source_topic_id: saved.known_id.clone(),
             ..template.clone()
         }),
     })
@@ -247,6 +248,11 @@ fn whole_point(
     }
     let issued = (settings.next_producer_id).max(replicas.metadata.table().next_producer_id());
     let is_promotion = matches!(request.kind, Kind::Promotion { .. });
+    // A cluster of an earlier release could not continue from the points of such topics.
+    let level = settings
+        .feature_level
+        .min(replicas.metadata.table().feature_level());
+    let keeps_clients = is_promotion && level >= timberline_proto::levels::HANDOVER_LEVEL;
     let was_replaced = is_promotion && replicas.metadata.table().role().replaced_at.is_some();
     let own_offset = replicas.metadata.table().backup().producer_id_offset();
     let lead = i64::from(is_promotion) * PROMOTION_LEAD_MS * PRODUCER_IDS_PER_MS;
@@ -268,6 +274,7 @@ fn whole_point(
             point: Some(point_ref(info.id)),
             fenced_below: issued.max(producer_id_floor() + offset + PRODUCER_IDS_RESERVED),
             producer_id_offset: if keeps_offset { offset } else { 0 },
+            admits_idempotent: keeps_clients,
         }),
         group_configs: settings.group_configs,
         retired_schema_id: settings.retired_schema_id,
@@ -281,8 +288,18 @@ fn whole_point(
     if restore.replaces_topics {
         check_can_replace(replicas)?;
     }
-    // A consumer that outlives a promotion must not continue at an offset that is used again.
-    if restore.replaces_topics || is_promotion {
+    if keeps_clients {
+        let is_switchover = matches!(
+            request.kind,
+            Kind::Promotion {
+                is_switchover: true,
+                ..
+            }
+        );
+        let age_ms = replicas.clock.now_ms() - info.id.time_ms;
+        super::promotion::continue_topics(&mut restore.topics, is_switchover, age_ms);
+    } else if restore.replaces_topics || is_promotion {
+        // A consumer must not continue at an offset that is used again.
         renew_ids(&mut restore.topics);
         plan.notes.push("the topics get new IDs".to_owned());
     }

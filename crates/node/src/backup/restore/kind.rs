@@ -18,6 +18,7 @@ pub(super) enum Kind<'a> {
     /// A standby replaces its primary.
     Promotion {
         with_users: bool,
+        is_switchover: bool,
     },
     /// A cluster returns to one of its own points.
     Rollback,
@@ -149,7 +150,9 @@ impl Kind<'_> {
             Kind::Cluster {
                 with_users: true, ..
             }
-            | Kind::Promotion { with_users: true } => Access::UsersToo,
+            | Kind::Promotion {
+                with_users: true, ..
+            } => Access::UsersToo,
             Kind::Cluster { .. } | Kind::Promotion { .. } => Access::AclsAndQuotas,
             Kind::Branch | Kind::Rollback | Kind::Topic { .. } => Access::Nothing,
         }

@@ -145,23 +145,26 @@ async fn load(
     };
     let (log, shards, replica) = (&partition.log, &host.replicas.shards, partition.replica);
     let mut offset = log.segments().end_offset();
+    let mut pending = VecDeque::new();
     if offset < restored.end {
         let saved = open(host, restored, point, partition.number)
             .await
             .map_err(of_tier)?;
-        let mut pending = VecDeque::new();
         while offset < restored.end {
             for batch in saved.replay(offset).await.map_err(of_tier)? {
                 offset = batch.header().next_offset();
                 append(host, partition, batch, &mut pending).await?;
             }
         }
-        for outcome in pending {
-            committed(outcome).await?;
-        }
+    }
+    for batch in Batch::gap(offset..restored.next) {
+        append(host, partition, batch, &mut pending).await?;
+    }
+    for outcome in pending {
+        committed(outcome).await?;
     }
     // Batches of an earlier attempt may still await their commit.
-    if log.records().high_watermark() < restored.end {
+    if log.records().high_watermark() < restored.next {
         return Ok(());
     }
     let (reply, outcome) = oneshot::channel();

@@ -54,13 +54,13 @@ async fn read(
     let mut decided = committing(point).await?;
     decided.retain(|(_, participant)| matches!(participant, Participant::Offsets(_)));
     let producers: Vec<_> = decided.iter().map(|(producer, _)| *producer).collect();
-    state.restored(&producers, 0);
+    state.restored(&producers, false, 0);
     Ok(state.offsets(group))
 }
 
 /// If `topic` has the records of `saved`, the offset in each partition up to which it does.
 fn shared_ends(topic: &Topic, saved: &SavedTopic, cluster: &str) -> Option<Vec<i64>> {
-    if topic.id == saved.uuid() {
+    if topic.objects_id() == saved.uuid() {
         return Some(vec![i64::MAX; topic.partitions.len()]);
     }
     let restore = topic.restore.as_deref()?;
@@ -101,9 +101,9 @@ pub(crate) async fn saved(
     let (table, mut positions) = (replicas.metadata.table().clone(), Vec::new());
     let read_topics: BTreeSet<_> = offsets.keys().map(|at| at.topic).collect();
     for saved in &point.info().topics {
-        let id = TopicId(saved.uuid().as_u128());
+        let id = TopicId(saved.topic_id().as_u128());
         // A topic that outlived the rollback has other records at the abandoned offsets.
-        let is_comparable = |topic: &&Arc<Topic>| match topic.id == saved.uuid() {
+        let is_comparable = |topic: &&Arc<Topic>| match topic.objects_id() == saved.uuid() {
             true => !status.is_abandoned(),
             false => (topic.restore.as_ref().and_then(|restore| restore.point))
                 .is_some_and(|from| share_history(table.backup(), from.number, status.id.number)),
@@ -128,7 +128,7 @@ pub(crate) async fn saved(
     }
     let covered: BTreeSet<_> = positions.iter().map(|at| &at.topic).collect();
     let replaced = point.info().topics.iter().filter(|saved| {
-        read_topics.contains(&TopicId(saved.uuid().as_u128()))
+        read_topics.contains(&TopicId(saved.topic_id().as_u128()))
             && !covered.contains(&saved.name)
             && table.topics().any(|topic| topic.name == saved.name)
     });

@@ -3,13 +3,46 @@
 use timberline_proto::error::ApiError;
 use timberline_proto::{internal as pb, v1};
 use timberline_state::metadata::role;
+use timberline_state::metadata::table::id_bytes;
+use timberline_state::topic::delivery;
+use timberline_state::topic::name::is_internal;
 use timberline_tier::backup::{Archive, Choice, PointId, PointStatus};
+use uuid::Uuid;
 
 use super::kind::{Kind, Restore};
 use super::source::Source;
 use super::{command, plan};
 use crate::backup::point_ref;
 use crate::replication::replicas::LocalReplicas;
+
+/// No partition is assumed to have got more records than this in a millisecond.
+const RECORDS_PER_MS_MAX: i64 = 1000;
+/// A primary that is cut off is assumed to continue at that rate for at most this long after a failover.
+const ISOLATION_MS: i64 = 3_600_000;
+/// After a failover, a partition continues at a multiple of this, which people can recognize.
+const OFFSET_STEP: i64 = 1_000_000_000;
+
+/// Lets running clients continue with the same topic IDs. A failover leaves the offsets unused that the
+/// old primary may have given to records after a point of this age.
+pub(super) fn continue_topics(topics: &mut [pb::CreateTopic], is_switchover: bool, age_ms: i64) {
+    let lost_max = (age_ms.max(0) + ISOLATION_MS) * RECORDS_PER_MS_MAX;
+    for topic in topics {
+        // Only the brokers read these.
+        let is_own = is_internal(&topic.name) || topic.config.contains_key(delivery::TARGET);
+        let Some(restore) = &mut topic.restore else {
+            continue;
+        };
+        (restore.objects_id, restore.is_switchover) = (id_bytes(Uuid::new_v4()), is_switchover);
+        for partition in restore
+            .partitions
+            .iter_mut()
+            .filter(|_| !is_switchover && !is_own)
+        {
+            let next = ((partition.end + lost_max) / OFFSET_STEP + 1) * OFFSET_STEP;
+            partition.skipped = next - partition.end;
+        }
+    }
+}
 
 /// A promotion that has been read from the store.
 pub(in crate::backup) struct Promotion {
@@ -38,10 +71,12 @@ impl Promotion {
         standby: &pb::ClusterRole,
         (primary, point): (&Archive, PointId),
         users: Users<'_>,
+        is_switchover: bool,
     ) -> Result<Promotion, ApiError> {
         let request = Restore {
             kind: Kind::Promotion {
                 with_users: users.are_restored,
+                is_switchover,
             },
             url: primary.url(),
             choice: Choice::default(),

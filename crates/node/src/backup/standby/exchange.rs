@@ -1,17 +1,13 @@
 //! Reads the peer's role from its store, acts on it, and publishes this cluster's role.
 
-use std::time::Duration;
-
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::internal as pb;
-use timberline_proto::v1::RoleState;
-use timberline_state::metadata::role::{self, Step};
+use timberline_proto::internal::{self as pb, metadata_command::Command};
+use timberline_state::metadata::role::{self, Mode, Step, handovers};
+use timberline_state::metadata::table::Table;
 use timberline_tier::backup::Archive;
-use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
-    SWITCHOVER_INTERVAL, Work, archive_of, cluster_id, commit, confirm_role, is_switching,
-    prepare_promotion, role_of,
+    Work, archive_of, cluster_id, commit, is_switching, prepare_promotion, role_of, status,
 };
 use crate::backup::{Backup, point_ref};
 use crate::base::api_errors::from_tier;
@@ -19,39 +15,6 @@ use crate::base::api_errors::from_tier;
 /// An unchanged role is written again after this time. That shows that the cluster is alive, and
 /// undoes a late write of a former controller.
 pub(super) const REPUBLISH_MS: i64 = 5_000;
-/// How long a broker that has started refuses writes if the standby's store does not respond.
-const START_WAIT: Duration = Duration::from_secs(3);
-
-/// Keeps a broker of a replaced primary from acknowledging the backlog of its old clients.
-pub(super) async fn check_after_start(backup: &Backup) {
-    let mut deadline = None;
-    loop {
-        let role = role_of(backup);
-        let is_confirmed = match role
-            .peer
-            .as_ref()
-            .filter(|_| role::state(&role) == RoleState::Primary)
-        {
-            None => backup.replicas.metadata.is_admitted(),
-            Some(peer) => {
-                let end = *deadline.get_or_insert_with(|| Instant::now() + START_WAIT);
-                match timeout_at(end, read_role(backup, peer)).await {
-                    Ok(Ok(published)) => {
-                        deadline = None;
-                        let now_ms = backup.replicas.clock.now_ms();
-                        role::step(&role, cluster_id(backup), published.as_ref(), now_ms)
-                            == Step::Wait
-                    }
-                    _ => Instant::now() >= end,
-                }
-            }
-        };
-        if is_confirmed {
-            return confirm_role(backup);
-        }
-        sleep(SWITCHOVER_INTERVAL).await;
-    }
-}
 
 pub(super) async fn round(backup: &Backup, role: &pb::ClusterRole) {
     let record = |work, what: &str, result: Result<(), ApiError>| {
@@ -77,6 +40,26 @@ pub(super) async fn round(backup: &Backup, role: &pb::ClusterRole) {
         "publish the cluster's role",
         publish(backup).await,
     );
+    record(
+        Work::Handovers,
+        "update the points that the other cluster needs",
+        update_handovers(backup, role).await,
+    );
+}
+
+async fn update_handovers(backup: &Backup, role: &pb::ClusterRole) -> Result<(), ApiError> {
+    let (metadata, published) = (
+        &backup.replicas.metadata,
+        backup.standby.known(role).published.clone(),
+    );
+    let update = |table: &Table| handovers::update(table, cluster_id(backup), published.as_ref());
+    if update(&metadata.table()).is_none() {
+        return Ok(());
+    }
+    let change = metadata.change("", |table| {
+        Ok(Command::UpdatePoints(update(table).unwrap_or_default()))
+    });
+    change.await.map(drop)
 }
 
 pub(super) async fn read_role(
@@ -96,6 +79,14 @@ pub(super) async fn read_peer(backup: &Backup, role: &pb::ClusterRole) -> Result
     let mut known = backup.standby.known(role);
     known.is_read = true;
     if revision(&read) >= revision(&known.published) {
+        let written_ms = |at: &Option<pb::PublishedRole>| Some(at.as_ref()?.written_ms);
+        match (written_ms(&known.published), written_ms(&read)) {
+            (Some(before), Some(after)) if before != after => {
+                known.heard_ms = backup.replicas.clock.now_ms()
+            }
+            (None, Some(first)) => known.heard_ms = first,
+            _ => {}
+        }
         known.published = read;
     }
     Ok(())
@@ -104,14 +95,19 @@ pub(super) async fn read_peer(backup: &Backup, role: &pb::ClusterRole) -> Result
 async fn act(backup: &Backup, role: &pb::ClusterRole) -> Result<(), ApiError> {
     let (step, verified) = {
         let (known, now_ms) = (backup.standby.known(role), backup.replicas.clock.now_ms());
-        let step = role::step(role, cluster_id(backup), known.published.as_ref(), now_ms);
+        let mut step = role::step(role, cluster_id(backup), known.published.as_ref(), now_ms);
+        if let (Step::Wait, Mode::Preparing(asked)) = (&step, role::mode(role))
+            && let Some(why) = status::silence(now_ms - known.heard_ms.max(asked.began_ms))
+        {
+            step = Step::Change(role::cancelled(role, &why).into());
+        }
         (step, known.verified)
     };
     match (step, verified) {
         (Step::Change(next), _) => commit(backup, *next).await,
         (Step::Promote(first), Some(verified)) if verified.id.number >= first => {
             let promoted = async {
-                let promotion = prepare_promotion(backup, role, verified.id, true).await?;
+                let promotion = prepare_promotion(backup, role, (verified.id, true), true).await?;
                 promotion.commit(&backup.replicas).await
             };
             match promoted.await {
@@ -130,19 +126,30 @@ async fn act(backup: &Backup, role: &pb::ClusterRole) -> Result<(), ApiError> {
 /// Writes the committed role, if it has changed or is due.
 pub(super) async fn publish(backup: &Backup) -> Result<(), ApiError> {
     let mut written = backup.standby.written.lock().await;
-    let role = role_of(backup);
-    let verified = backup.standby.known(&role).verified;
+    let (role, is_independent) = {
+        let table = backup.replicas.metadata.table();
+        (
+            std::sync::Arc::clone(table.role()),
+            handovers::is_independent(&table, cluster_id(backup)),
+        )
+    };
     let mut next = pb::PublishedRole {
         role: Some((*role).clone()),
         written_ms: backup.replicas.clock.now_ms(),
-        verified: (verified.filter(|_| role::state(&role) == RoleState::Standby))
-            .map(|verified| point_ref(verified.id)),
+        is_independent,
+        ..pb::PublishedRole::default()
     };
+    if role::mode(&role) == Mode::Standby {
+        let mut known = backup.standby.known(&role);
+        next.safe_ms = known.safe_ms(next.written_ms, backup.settings.replication_delay.0);
+        next.verified = known.verified.map(|verified| point_ref(verified.id));
+        next.readiness = known.readiness.clone().map(|(readiness, _)| readiness);
+    }
     if let Some(peer) = next.role.as_mut().and_then(|role| role.peer.as_mut()) {
         peer.url.clear();
     }
     let is_current = |last: &pb::PublishedRole| {
-        last.role == next.role
+        (&last.role, &last.readiness) == (&next.role, &next.readiness)
             && (0..REPUBLISH_MS).contains(&(next.written_ms - last.written_ms))
             && (last.verified == next.verified
                 || last.verified.is_some() && !is_switching(backup, &role))

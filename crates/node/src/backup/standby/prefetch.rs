@@ -7,7 +7,6 @@ use std::time::Duration;
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 use timberline_proto::internal_topics::is_state_log;
-use timberline_proto::v1::RoleState;
 use timberline_runtime::sync::Mutex;
 use timberline_state::metadata::role;
 use timberline_tier::backup::{Archive, Point};
@@ -25,8 +24,8 @@ pub(super) async fn run(backup: &Backup, problem: &Mutex<Option<String>>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         let role = role_of(backup);
-        let error = match role::state(&role) {
-            RoleState::Standby => Box::pin(round(backup, &role, &mut fetched)).await.err(),
+        let error = match role::mode(&role) {
+            role::Mode::Standby => Box::pin(round(backup, &role, &mut fetched)).await.err(),
             _ => None,
         };
         *problem.lock() =

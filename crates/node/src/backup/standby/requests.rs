@@ -2,21 +2,23 @@
 
 use std::time::Duration;
 
-use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
-use timberline_proto::v1::{self, RoleState};
-use timberline_state::metadata::role::{self, wrong_role};
+use timberline_proto::v1;
+use timberline_state::metadata::role::{self, Mode, wrong_role};
 use timberline_tier::backup::Archive;
 use tokio::time::Instant;
 
-use super::{INTERVAL, cluster_id, commit, exchange, points, prepare_promotion, role_of, status};
+use super::{
+    INTERVAL, cluster_id, commit, evidence, exchange, points, prepare_promotion, role_of, status,
+};
 use crate::backup::{Backup, describe_point, why_disabled};
 use crate::base::api_errors::from_tier;
 
 const SWITCHOVER_TIMEOUT_MS: i64 = 60_000;
 const SWITCHOVER_TIMEOUT_MS_MAX: i64 = 3_600_000;
-/// How long a failover looks for a point after the verified one.
-const LAST_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a request waits for a read or write of a role that it can do without.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a registration waits for the role of a standby that has just begun to follow.
 const PUBLICATION_WAIT: Duration = Duration::from_secs(5);
 
@@ -40,7 +42,7 @@ async fn change(backup: &Backup, next: pb::ClusterRole) -> Result<v1::RoleStatus
             exchange::read_peer(backup, &role)
         );
     };
-    let _ = tokio::time::timeout(LAST_SEARCH_TIMEOUT, exchange).await;
+    let _ = tokio::time::timeout(EXCHANGE_TIMEOUT, exchange).await;
     Ok(describe(backup))
 }
 
@@ -55,10 +57,7 @@ pub(crate) async fn follow(backup: &Backup, url: &str) -> Result<v1::RoleStatus,
     }
     let published: Option<pb::PublishedRole> = found.role().await.map_err(unreadable)?;
     let primary = published.and_then(|at| at.role).unwrap_or_default();
-    if matches!(
-        role::state(&primary),
-        RoleState::Standby | RoleState::Fenced
-    ) {
+    if role::mode(&primary).follows() {
         return Err(wrong_role(format!(
             "cluster {} is not a primary",
             found.cluster()
@@ -94,7 +93,7 @@ pub(crate) async fn register(backup: &Backup, url: &str) -> Result<v1::RoleStatu
         }
         if Instant::now() >= deadline {
             return Err(invalid(
-                "no standby of this cluster has published its role at the URL; run `timberline standby follow` there, and check `timberline standby status`",
+                "no standby of this cluster has published its role at the URL; run `timberline standby follow` there, check `timberline standby status`, and allow for the replication of its store",
             ));
         }
         tokio::time::sleep(INTERVAL).await;
@@ -137,10 +136,10 @@ pub(crate) async fn switch_over(
             None => Ok(describe(backup)),
         };
     }
-    let is_done = role::state(&role) == RoleState::Standby
+    let is_done = role::mode(&role) == Mode::Standby
         && role.replaced_at.is_some()
         && role.saved_point.is_none();
-    if role.switchover.is_some() || is_done {
+    if role::mode(&role).is_switching() || is_done {
         return Ok(describe(backup));
     }
     if let Some(why) = role::why_read_only(&role) {
@@ -149,8 +148,33 @@ pub(crate) async fn switch_over(
         )));
     }
     check_can_switch(backup, &role).await?;
-    let deadline_ms = backup.replicas.clock.now_ms() + timeout_ms;
-    change(backup, role::frozen(&role, deadline_ms)).await
+    let mut next = role::preparing(
+        &backup.replicas.metadata.table(),
+        backup.replicas.clock.now_ms(),
+        timeout_ms,
+    )?;
+    // The checks apply to this revision.
+    next.revision = role.revision + 1;
+    change(backup, next).await
+}
+
+/// The operator's word that no failover has replaced this cluster. The other brokers learn it from this one.
+pub(crate) async fn resume(backup: &Backup) -> Result<v1::RoleStatus, ApiError> {
+    let role = role_of(backup);
+    let _ = tokio::time::timeout(EXCHANGE_TIMEOUT, exchange::read_peer(backup, &role)).await;
+    let peer = backup
+        .standby
+        .known(&role)
+        .published
+        .clone()
+        .and_then(|at| at.role);
+    let replaced = peer.and_then(|peer| role::replaced(&role, cluster_id(backup), &peer));
+    let known = replaced.as_ref().unwrap_or(&role);
+    if let Some(why) = role::why_read_only(known).filter(|_| role::mode(known).follows()) {
+        return Err(wrong_role(why));
+    }
+    evidence::confirm(backup);
+    Ok(describe(backup))
 }
 
 /// Writes are not stopped for a switchover that is known to fail.
@@ -161,6 +185,7 @@ async fn check_can_switch(backup: &Backup, role: &pb::ClusterRole) -> Result<(),
             "this cluster has no standby; see `timberline standby register`",
         ));
     }
+    evidence::problem(backup).map_or(Ok(()), |why| Err(wrong_role(why)))?;
     let topology = &backup.replicas.topology;
     let offline = topology
         .brokers()
@@ -182,34 +207,23 @@ pub(crate) async fn fail_over(
     request: v1::FailOverRequest,
 ) -> Result<v1::RestorePlan, ApiError> {
     let role = role_of(backup);
-    if role::state(&role) != RoleState::Standby {
-        return repeated_failover(backup, &role).await;
+    if role::mode(&role) != Mode::Standby {
+        return repeated_failover(backup, &role, request.number).await;
     }
-    let search = async {
-        let _ = tokio::join!(
-            points::verify(backup, &role),
-            exchange::read_peer(backup, &role)
-        );
-    };
-    let _ = tokio::time::timeout(LAST_SEARCH_TIMEOUT, search).await;
-    let (verified, is_registered, lacking) = {
-        let known = backup.standby.known(&role);
-        (
-            known.verified,
-            status::is_registered(backup, &known),
-            known.lacking.clone(),
-        )
-    };
-    let verified = verified.ok_or_else(|| {
-        ApiError::new(Reason::NoRestorePoint, describe(backup).problems.join("; "))
-    })?;
+    let read = tokio::time::timeout(EXCHANGE_TIMEOUT, exchange::read_peer(backup, &role));
+    let (chosen, _) = tokio::join!(
+        Box::pin(points::choose(backup, &role, request.number)),
+        read
+    );
+    let (point, interval_ms, lacking) = chosen?;
+    let is_registered = status::is_registered(backup, &backup.standby.known(&role));
     let mut promotion =
-        prepare_promotion(backup, &role, verified.id, !request.without_users).await?;
+        prepare_promotion(backup, &role, (point, false), !request.without_users).await?;
     let summary = &mut promotion.summary;
     summary
         .notes
         .extend(lacking.map(|what| format!("the later {what}")));
-    if summary.age_ms < 2 * verified.interval_ms {
+    if summary.age_ms < 2 * interval_ms {
         let note = "the primary may still be running; if it is, `timberline standby switchover` there loses nothing";
         summary.notes.push(note.to_owned());
     }
@@ -221,7 +235,7 @@ pub(crate) async fn fail_over(
         return Ok(promotion.summary);
     }
     let summary = promotion.commit(&backup.replicas).await?;
-    let _ = tokio::time::timeout(LAST_SEARCH_TIMEOUT, exchange::publish(backup)).await;
+    let _ = tokio::time::timeout(EXCHANGE_TIMEOUT, exchange::publish(backup)).await;
     Ok(summary)
 }
 
@@ -229,16 +243,20 @@ pub(crate) async fn fail_over(
 async fn repeated_failover(
     backup: &Backup,
     role: &pb::ClusterRole,
+    number: Option<u64>,
 ) -> Result<v1::RestorePlan, ApiError> {
-    let _ = tokio::time::timeout(LAST_SEARCH_TIMEOUT, exchange::read_peer(backup, role)).await;
+    let _ = tokio::time::timeout(EXCHANGE_TIMEOUT, exchange::read_peer(backup, role)).await;
     let published = backup.standby.known(role).published.clone();
     let peer = published.and_then(|at| at.role).unwrap_or_default();
-    let is_repeated = role::state(role) == RoleState::Primary
+    let is_repeated = role::mode(role) == Mode::Primary
         && role::is_paired_with(role, &role.promoted_from)
-        && role::state(&peer) != RoleState::Standby;
-    let Some(point) = role.promoted_at.filter(|_| is_repeated) else {
-        return Err(wrong_role(match role::state(role) {
-            RoleState::Fenced => "this cluster is still saving its last state",
+        && role::mode(&peer) != Mode::Standby;
+    let Some(point) = role
+        .promoted_at
+        .filter(|at| is_repeated && number.is_none_or(|number| number == at.number))
+    else {
+        return Err(wrong_role(match role::mode(role) {
+            Mode::Fenced => "this cluster is still saving its last state",
             _ => "this cluster is not a standby; run a failover on the standby",
         }));
     };

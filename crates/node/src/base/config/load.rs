@@ -470,6 +470,22 @@ fn check(config: &BrokerConfig) -> Result<(), ConfigError> {
             message: "set it together with tier.credentials = \"file\"".to_owned(),
         });
     }
+    let other = &config.other_store;
+    if (other.credentials == super::TierCredentials::File) != other.credentials_file.0.is_some() {
+        return Err(ConfigError::Conflict {
+            key: "other_store.credentials_file",
+            message: "set it together with other_store.credentials = \"file\"".to_owned(),
+        });
+    }
+    let url = other.url.trim_end_matches('/');
+    let is_unused = url.is_empty() && *other != BrokerConfig::default().other_store;
+    if is_unused || !url.is_empty() && url == tier.url.trim_end_matches('/') {
+        return Err(ConfigError::Conflict {
+            key: "other_store.url",
+            message: "it must be set, and differ from tier.url in the bucket, container or prefix"
+                .to_owned(),
+        });
+    }
     let access = &config.access;
     let unnamed = access.token_issuer.is_empty() || access.token_audience.is_empty();
     if access.token_keys_file.0.is_some() && unnamed {

@@ -434,6 +434,25 @@ sections! {
         delete_delay: Span = Span(3600 * SECOND), Span(SECOND) => Span(30 * DAY);
     }
 
+    /// A store that this cluster only reads, such as that of its standby or primary, if the settings of
+    /// `tier` do not fit it.
+    other_store: OtherStoreSection {
+        /// These settings apply to this URL and to those below it. Empty: there is no such store.
+        url: String = String::new();
+        /// As `tier.endpoint`.
+        endpoint: String = String::new();
+        /// The S3 region.
+        region: String = "us-east-1".to_owned();
+        /// The Azure storage account. Empty: the value of AZURE_STORAGE_ACCOUNT_NAME.
+        account: String = String::new();
+        /// As `tier.credentials`.
+        credentials: TierCredentials = TierCredentials::Environment;
+        /// As `tier.credentials_file`.
+        credentials_file: Maybe<PathBuf> = Maybe(None);
+        /// As `tier.virtual_hosted`.
+        virtual_hosted: bool = false;
+    }
+
     /// Restore points in the store at `tier.url`. All brokers must have the same settings.
     backup: BackupSection {
         /// Whether restore points are taken if `tier.url` is set. This uploads every topic.
@@ -449,6 +468,9 @@ sections! {
         /// The time between checks that the objects of the restore points exist. Half of
         /// `backup.retention` applies if that is less.
         verify_interval: Span = Span(7200 * SECOND), Span(SECOND) => Span(DAY / 2);
+        /// For a store that shows objects before they would survive the loss of a region: how long
+        /// that takes at most. A standby's reported loss allows for it.
+        replication_delay: Span = Span(0), Span(0) => Span(DAY);
     }
 
     /// Consumer groups.

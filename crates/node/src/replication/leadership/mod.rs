@@ -26,7 +26,6 @@ use arc_swap::ArcSwap;
 use timberline_consensus::Envelope;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal_topics::is_backed_up;
-use timberline_proto::v1::RoleState;
 use timberline_proto::{detail, internal as pb};
 use timberline_replica::SendCapacity;
 use timberline_runtime::sync::{Mutex, RwLock};
@@ -64,7 +63,7 @@ pub(crate) struct Topology {
     brokers: ArcSwap<BTreeMap<i32, Broker>>,
     /// The cluster's role, as the shards see it.
     pub(crate) role: ArcSwap<pb::ClusterRole>,
-    /// Whether this broker has looked for a failover that happened while it was down.
+    /// Whether this broker has evidence that no failover happened while its cluster was down.
     pub(crate) is_role_confirmed: AtomicBool,
     /// Broker starts recorded in metadata entries that were not known to be committed at startup.
     uncommitted_boots: OnceLock<BTreeMap<i32, (Uuid, Boot)>>,
@@ -158,15 +157,20 @@ impl Topology {
 
     /// Whether the cluster's role forbids new records in a topic.
     pub(crate) fn is_read_only(&self, topic: Uuid) -> bool {
-        let role = self.role.load();
-        let is_certain = role.peer.is_none() || self.is_role_confirmed.load(Ordering::Relaxed);
-        !(role::state(&role) == RoleState::Primary && is_certain)
-            && is_backed_up(&self.topic_name(topic))
+        !(self.is_primary() && self.is_role_certain()) && is_backed_up(&self.topic_name(topic))
+    }
+
+    pub(crate) fn is_role_certain(&self) -> bool {
+        self.role.load().peer.is_none() || self.is_role_confirmed.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn mode(&self) -> role::Mode {
+        role::mode(&self.role.load())
     }
 
     /// Whether the cluster accepts writes.
     pub(crate) fn is_primary(&self) -> bool {
-        role::state(&self.role.load()) == RoleState::Primary
+        self.mode().accepts_writes()
     }
 
     /// Sets the local metadata replica.

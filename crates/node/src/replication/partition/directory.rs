@@ -19,6 +19,8 @@ use timberline_state::topic::config::TopicConfig;
 /// The topic state needed to serve requests.
 pub(crate) struct TopicHandle {
     pub(crate) id: Uuid,
+    /// Differs between the histories that promotions give a topic.
+    pub(crate) objects_id: Uuid,
     pub(crate) name: String,
     pub(crate) config: ArcSwap<TopicConfig>,
     /// Whether a delay topic names this one as its target.
@@ -28,10 +30,14 @@ pub(crate) struct TopicHandle {
 }
 
 impl TopicHandle {
-    pub(crate) fn new(id: Uuid, name: String, config: TopicConfig) -> Arc<TopicHandle> {
+    pub(crate) fn new(
+        topic: &timberline_state::metadata::table::Topic,
+        config: TopicConfig,
+    ) -> Arc<TopicHandle> {
         Arc::new(TopicHandle {
-            id,
-            name,
+            id: topic.id,
+            objects_id: topic.objects_id(),
+            name: topic.name.clone(),
             config: ArcSwap::from_pointee(config),
             is_target: AtomicBool::new(false),
             partitions: RwLock::new(Vec::new()),
@@ -97,6 +103,7 @@ pub(crate) struct Directory {
     topics: RwLock<Topics>,
     /// Producers with lower IDs started before the cluster was last restored.
     fenced_below: AtomicI64,
+    admits_idempotent: AtomicBool,
 }
 
 #[derive(Default)]
@@ -132,8 +139,21 @@ impl Topics {
 }
 
 impl Directory {
-    pub(crate) fn fence_below(&self, producer_id: i64) {
+    pub(crate) fn fence_below(&self, producer_id: i64, admits_idempotent: bool) {
+        self.admits_idempotent
+            .store(admits_idempotent, Ordering::Release);
         self.fenced_below.store(producer_id, Ordering::Release);
+    }
+
+    /// Like [`Directory::check_not_fenced`], except that clients follow a promotion.
+    ///
+    /// # Errors
+    /// `PRODUCER_FENCED`.
+    pub(crate) fn check_client(&self, producer_id: i64) -> Result<(), ApiError> {
+        match self.admits_idempotent.load(Ordering::Acquire) {
+            true => Ok(()),
+            false => self.check_not_fenced(producer_id),
+        }
     }
 
     /// Rejects an idempotent producer of the cluster that was restored, because acknowledged

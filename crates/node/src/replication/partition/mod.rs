@@ -38,6 +38,8 @@ pub(crate) use wait::Waiters;
 /// A partition that this broker hosts.
 pub(crate) struct Partition {
     pub(crate) topic: Uuid,
+    /// See [`timberline_state::metadata::table::Topic::objects_id`].
+    pub(crate) objects_id: Uuid,
     pub(crate) number: i32,
     pub(crate) replica: ReplicaId,
     pub(crate) log: Arc<RaftLog>,
@@ -76,16 +78,19 @@ impl Drop for LocalReader {
 
 impl Partition {
     pub(crate) fn new(log: Arc<RaftLog>) -> Arc<Partition> {
-        Partition::with_restore(log, None)
+        let topic = log.spec().topic;
+        Partition::with_restore(log, topic, None)
     }
 
     pub(crate) fn with_restore(
         log: Arc<RaftLog>,
+        objects_id: Uuid,
         restored: Option<Box<Restored>>,
     ) -> Arc<Partition> {
         let spec = *log.spec();
         Arc::new(Partition {
             topic: spec.topic,
+            objects_id,
             number: spec.partition as i32,
             replica: spec.replica,
             in_flight: AtomicU64::new(0),

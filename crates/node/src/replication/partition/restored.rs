@@ -16,6 +16,8 @@ pub(crate) struct Restored {
     pub(crate) log_start: i64,
     /// The records below this offset come from the point.
     pub(crate) end: i64,
+    /// The first offset of the records that follow. A failover leaves those before it unused.
+    pub(crate) next: i64,
     /// The pointer with which the log started.
     pub(crate) pointer: Option<TierPointer>,
 }
@@ -28,6 +30,7 @@ impl Restored {
             topic: Arc::clone(topic),
             log_start: partition.log_start,
             end: partition.end,
+            next: partition.end + partition.skipped,
             pointer: TierPointer::from_bytes(&partition.pointer),
         }))
     }
@@ -38,11 +41,13 @@ impl Restored {
         firsts.filter(|first| term < *first).min()
     }
 
-    /// Whether the source had this term, and has not been restored or recovered since. Each of those
-    /// skips a stride of terms.
+    /// Whether a consumer of this term has read the same records below `end`. That holds if the source
+    /// has not been restored or recovered since, each of which skips a stride of terms. It also holds
+    /// across promotions, which use no offset again.
     pub(crate) fn is_recent_term_of_source(&self, term: u64) -> bool {
         let first = self.first_term();
-        (first.saturating_sub(TERM_STRIDE + TERM_STRIDE / 2)..first).contains(&term)
+        let is_recent = term >= first.saturating_sub(TERM_STRIDE + TERM_STRIDE / 2);
+        term < first && (is_recent || !self.topic.objects_id.is_empty())
     }
 
     /// The term of the log's first entry. It exceeds every term of the origins.
@@ -58,7 +63,7 @@ impl Partition {
     pub(crate) fn is_loading(&self) -> bool {
         self.restored.as_ref().is_some_and(|restored| {
             let ends = self.ends();
-            ends.stable < restored.end || ends.log_start < restored.log_start
+            ends.stable < restored.next || ends.log_start < restored.log_start
         })
     }
 

@@ -27,10 +27,12 @@ pub(crate) struct Unread {
     pub(crate) count: i64,
 }
 
-/// Finds the records at the offsets, including those of open transactions. Blocking.
+/// Finds the records at the offsets, including those of open transactions. `unused` offsets have
+/// none. Blocking.
 pub(crate) fn unread(
     history: &History,
     Range { start: from, end }: Range<i64>,
+    unused: Range<i64>,
     counts_aborted: bool,
 ) -> Result<Unread, ApiError> {
     let mut cursor = history.cursor(from);
@@ -51,7 +53,7 @@ pub(crate) fn unread(
             let rest = offset.min(end);
             return Ok(Unread {
                 first: first.unwrap_or(rest),
-                count: count + end - rest,
+                count: count + end - rest - (unused.end.min(end) - unused.start.max(rest)).max(0),
             });
         }
         bytes += batches.iter().map(Bytes::len).sum::<usize>();

@@ -183,8 +183,9 @@ audited! {
         + &flags(&[("force", q.force), ("without_users", q.without_users), ("branch", q.branch), ("download", q.download)]);
     v1::FollowPrimaryRequest => url(&q.url).unwrap_or_default(), "";
     v1::RegisterStandbyRequest => url(&q.url).unwrap_or_default(), "";
-    v1::FailOverRequest => "", flags(&[("without_users", q.without_users)]) + &dry(q.validate_only);
+    v1::FailOverRequest => "", point(None, q.number) + &flags(&[("without_users", q.without_users)]) + &dry(q.validate_only);
     v1::SwitchOverRequest => "", format!("timeout_ms={}", q.timeout_ms) + &flags(&[("cancel", q.cancel)]);
+    v1::ResumePrimaryRequest => "", String::new();
     v1::DetachClusterRequest => "", flags(&[("force", q.force)]);
     v1::RollBackClusterRequest => "", point(q.at_ms, q.number) + &flags(&[("download", q.download)]);
     v1::RestoreTopicRequest => format!("{} as {}", q.name, q.new_name), point(q.at_ms, q.number) + &optional("url", url(&q.url))

@@ -193,6 +193,7 @@ calls! {
     "RegisterStandby" change Audited Alter Cluster, v1::RegisterStandbyRequest => v1::RegisterStandbyResponse, standby::register;
     "FailOver" change Audited Alter Cluster, v1::FailOverRequest => v1::FailOverResponse, standby::fail_over;
     "SwitchOver" change Audited Alter Cluster, v1::SwitchOverRequest => v1::SwitchOverResponse, standby::switch_over;
+    "ResumePrimary" change Audited Alter Cluster, v1::ResumePrimaryRequest => v1::ResumePrimaryResponse, standby::resume;
     "DetachCluster" change Audited Alter Cluster, v1::DetachClusterRequest => v1::DetachClusterResponse, standby::detach;
     // Replicas and leaderships.
     "MovePartition" change Audited Alter Cluster, v1::MovePartitionRequest => v1::MovePartitionResponse, partitions::move_partition;

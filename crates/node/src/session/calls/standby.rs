@@ -54,3 +54,11 @@ pub(super) async fn detach(
     let status = Some(Box::pin(requests::detach(&session.node.backup, request.force)).await?);
     Ok(v1::DetachClusterResponse { status })
 }
+
+pub(super) async fn resume(
+    session: &Session,
+    _: v1::ResumePrimaryRequest,
+) -> Result<v1::ResumePrimaryResponse, ApiError> {
+    let status = Some(Box::pin(requests::resume(&session.node.backup)).await?);
+    Ok(v1::ResumePrimaryResponse { status })
+}

@@ -55,8 +55,8 @@ pub(super) async fn verify(
     let verified = verified.map_err(|error| from_tier(&error))?;
     // The leader may replace these objects, but the restore points still need them.
     let suspects = verified.damage.iter();
-    let suspects =
-        suspects.map(|at| backup::suspect((topic.id, request.partition.unsigned_abs()), at));
+    let suspects = suspects
+        .map(|at| backup::suspect((partition.objects_id, request.partition.unsigned_abs()), at));
     backup::report(session, suspects.collect()).await;
     let damage = verified.damage.into_iter().map(|damage| v1::TierDamage {
         from: damage.offsets.start,

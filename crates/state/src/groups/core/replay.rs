@@ -100,11 +100,11 @@ impl Replay {
     }
 
     /// The log was restored up to this point, at `now_ms`. Ends the open transactions, of which
-    /// those of the `committing` producers are committed, and removes all members.
+    /// those of the `committing` producers are committed, and removes all members unless it `keeps_members`.
     ///
     /// Offsets lose their leader epochs, because the records may have new ones, and their retention
     /// starts again.
-    pub fn restored(&mut self, committing: &[i64], now_ms: i64) {
+    pub fn restored(&mut self, committing: &[i64], keeps_members: bool, now_ms: i64) {
         self.snapshot = None;
         let state = &mut self.state;
         (state.revision, state.producers) = (0, Default::default());
@@ -112,9 +112,11 @@ impl Replay {
             for producer in group.pending.keys().copied().collect::<Vec<_>>() {
                 group.resolve_pending(producer, committing.contains(&producer));
             }
-            group.clear_members();
-            group.classic.disband();
-            (group.damage.members, group.empty_since_ms) = (false, Some(now_ms));
+            if !keeps_members {
+                group.clear_members();
+                group.classic.disband();
+                (group.damage.members, group.empty_since_ms) = (false, Some(now_ms));
+            }
             for committed in group.offsets.values_mut().flat_map(BTreeMap::values_mut) {
                 (committed.leader_epoch, committed.at_ms) = (None, now_ms);
             }

@@ -41,6 +41,14 @@ pub fn pin_point(table: &Table, number: u64, pinned: bool) -> Result<Command, Ap
     if number > 0 && table.backup().point(number).is_none() {
         return Err(no_point(number));
     }
+    if let Some(why) =
+        crate::metadata::role::handovers::why_needed(table, number).filter(|_| !pinned)
+    {
+        return Err(ApiError::invalid(
+            "number",
+            format!("restore point {number} is still needed: {why}"),
+        ));
+    }
     Ok(Command::PinPoint(pb::PinPoint { number, pinned }))
 }
 

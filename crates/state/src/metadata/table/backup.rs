@@ -98,23 +98,35 @@ impl Catalog {
         }
     }
 
-    /// Whether a point is pinned, or needed by a restored topic.
+    /// See [`crate::metadata::role::handovers`].
+    pub fn handovers(&self) -> &[u64] {
+        &self.0.handovers
+    }
+
+    pub fn is_handover(&self, number: u64) -> bool {
+        self.0.handovers.contains(&number)
+    }
+
+    /// Whether a point is pinned, or needed by a restored topic or another cluster.
     pub fn is_kept(&self, point: &pb::PointRef) -> bool {
-        point.pinned || self.0.holds.iter().any(|hold| hold.point == point.number)
+        point.pinned
+            || self.is_handover(point.number)
+            || self.0.holds.iter().any(|hold| hold.point == point.number)
     }
 
     /// Whether a restore, or a point that was taken during one, needs this point. Unlike a hold,
     /// this ignores a point that is being taken.
     pub fn is_source(&self, point: &pb::PointRef) -> bool {
         let mut holds = self.0.holds.iter().filter(|at| at.point == point.number);
-        holds.any(|hold| {
-            let has_point = |last| {
-                self.points()
-                    .iter()
-                    .any(|at| (hold.first_point..=last).contains(&at.number))
-            };
-            hold.last_point.is_none_or(has_point)
-        })
+        self.is_handover(point.number)
+            || holds.any(|hold| {
+                let has_point = |last| {
+                    self.points()
+                        .iter()
+                        .any(|at| (hold.first_point..=last).contains(&at.number))
+                };
+                hold.last_point.is_none_or(has_point)
+            })
     }
 
     /// Each point that restored topics came from, with the first and last point that need it.
@@ -142,6 +154,12 @@ impl Catalog {
     /// Producers with lower IDs started before the cluster was last restored.
     pub fn fenced_below(&self) -> i64 {
         self.restored_from().map_or(0, |from| from.fenced_below)
+    }
+
+    /// Whether clients' producers below that ID may continue, unless they have transactions.
+    pub fn admits_idempotent(&self) -> bool {
+        self.restored_from()
+            .is_some_and(|from| from.admits_idempotent)
     }
 
     /// How far new producer IDs are ahead of those that the time alone gives.
@@ -209,9 +227,12 @@ impl Table {
             return Err(Rejected::RoleChanged);
         }
         if let Some(replaced_at) = role.replaced_at.filter(|_| self.role.replaced_at.is_none()) {
-            let mut points = Arc::make_mut(&mut self.backup).0.points.iter_mut();
-            if let Some(point) = points.find(|point| point.number == replaced_at.number) {
-                point.pinned = true;
+            let has_handovers = self.feature_level() >= timberline_proto::levels::HANDOVER_LEVEL;
+            let catalog = &mut Arc::make_mut(&mut self.backup).0;
+            match (catalog.points.iter_mut()).find(|point| point.number == replaced_at.number) {
+                Some(point) if has_handovers => catalog.handovers.push(point.number),
+                Some(point) => point.pinned = true,
+                None => {}
             }
         }
         self.role = Arc::new(role.clone());
@@ -239,6 +260,8 @@ impl Table {
         }
         catalog.0.last_number = catalog.0.last_number.max(update.last_number);
         catalog.0.holds.extend(update.holds.iter().cloned());
+        (catalog.0.handovers).retain(|number| !update.ended_handovers.contains(number));
+        catalog.0.handovers.extend(&update.new_handovers);
         for state in &update.states {
             if catalog.has(state.number) {
                 catalog.set_state(state.clone());
@@ -265,7 +288,7 @@ impl Table {
         let catalog = Arc::make_mut(&mut self.backup);
         catalog.end_hold(topic.id.as_bytes());
         catalog.0.deleted.push(pb::DeletedTopic {
-            topic_id: id_bytes(topic.id),
+            topic_id: id_bytes(topic.objects_id()),
             name: topic.name.clone(),
             last_point: catalog.next_number(),
         });

@@ -140,6 +140,15 @@ impl Partition {
 }
 
 impl Topic {
+    /// The ID under which the store and the restore points have the topic's logs.
+    pub fn objects_id(&self) -> Uuid {
+        let own = self
+            .restore
+            .as_ref()
+            .and_then(|restore| super::topic_id(&restore.objects_id));
+        own.unwrap_or(self.id)
+    }
+
     /// Identifies the topic, its number of partitions and its configuration, on any broker.
     pub fn precondition(&self) -> String {
         let config = String::from_iter(

@@ -24,12 +24,13 @@ impl Backend {
     /// Opens or creates the topic's missing local replicas and removes them from `on_disk`. One
     /// failure does not affect the others.
     pub(super) fn host(&self, topic: &Topic, on_disk: &mut HashMap<ReplicaId, Arc<RaftLog>>) {
-        let fenced_below = self.committed.table.read().backup().fenced_below();
-        self.directory.fence_below(fenced_below);
+        let catalog = Arc::clone(self.committed.table.read().backup());
+        self.directory
+            .fence_below(catalog.fenced_below(), catalog.admits_idempotent());
         let waiting = &self.committed.waiting;
         let config = self.config_of(topic);
         let handle = self.directory.by_id(topic.id).unwrap_or_else(|| {
-            let handle = TopicHandle::new(topic.id, topic.name.clone(), config.clone());
+            let handle = TopicHandle::new(topic, config.clone());
             // Register the topic before hosting any partition, so that the first election events
             // have its name.
             handle.set(topic.partitions.len() as i32 - 1, None);
@@ -95,7 +96,7 @@ impl Backend {
     ) -> Option<Arc<Partition>> {
         let log = self.store.log(replica)?;
         let is_match = (log.spec().topic, log.spec().partition) == (topic.id, number as u32);
-        is_match.then(|| Partition::with_restore(log, restored(topic, number)))
+        is_match.then(|| Partition::with_restore(log, topic.objects_id(), restored(topic, number)))
     }
 
     /// Whether this broker is alone: no other broker could hold data that it lacks or know of
@@ -254,7 +255,7 @@ impl Backend {
         {
             group.bootstrap();
         }
-        let partition = Partition::with_restore(log, restored);
+        let partition = Partition::with_restore(log, topic.objects_id(), restored);
         self.shards.adopt(group, &partition, None);
         Ok(Some(partition))
     }

@@ -66,7 +66,10 @@ impl Backend {
             table.topics().map(|one| (one.id, one.clone())).collect()
         };
         for handle in self.directory.topics() {
-            let Some(topic) = topics.get(&handle.id) else {
+            let Some(topic) = topics
+                .get(&handle.id)
+                .filter(|topic| topic.objects_id() == handle.objects_id)
+            else {
                 // Remove the topic first, because another topic may have reused its name.
                 self.directory.remove(handle.id);
                 self.topology.remove_topic(handle.id);

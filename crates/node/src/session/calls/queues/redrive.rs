@@ -37,7 +37,10 @@ fn restored_id(session: &Session, origin: &Origin, offset: i64) -> Option<Uuid> 
         .partitions
         .get(usize::try_from(origin.partition).ok()?)?;
     let is_source = |source: &pb::RestoreOrigin| source.topic_id == id_bytes(origin.topic_id);
-    (offset < partition.end && restore.origins.iter().any(is_source)).then_some(topic.id)
+    (offset < partition.end
+        && (restore.source_topic_id == id_bytes(origin.topic_id)
+            || restore.origins.iter().any(is_source)))
+    .then_some(topic.id)
 }
 
 /// Runs at the partition's leader.

@@ -17,6 +17,7 @@ use timberline_test_cluster::*;
 use super::region::Region;
 
 const ROUNDS: usize = 3;
+const LONG_LAG: Duration = Duration::from_mins(2);
 /// Each transaction writes its number to both partitions.
 const LEDGER: &str = "ledger";
 const EVENTS: &str = "events";
@@ -79,11 +80,12 @@ async fn keep_writing(client: Client, acked: &Acknowledged) {
     tokio::join!(events, ledger);
 }
 
-/// Delays the store's replica, makes the store fail, and crashes brokers. All ends within seconds.
-async fn disturb(region: &mut Region) {
-    region
-        .lag_ms
-        .set(Some([0, 500, 4_000][rand::random_range(0..3)]));
+/// Delays the store's replica, makes the store fail, and crashes brokers. Only a long lag outlasts this.
+async fn disturb(region: &mut Region, is_late: bool) {
+    region.lag_ms.set(Some(match is_late {
+        true => LONG_LAG.as_millis() as u64,
+        false => [0, 500, 4_000][rand::random_range(0..3)],
+    }));
     for _ in 0..rand::random_range(0..3) {
         pause(2_000).await;
         let member = region.cluster.at_mut(rand::random_range(1..=3));
@@ -112,22 +114,24 @@ async fn switch_over(primary: &Admin) {
 }
 
 /// Returns the time from which the standby has said that writes may be lost. A switchover may come first.
-async fn fail_over(standby: &Admin) -> Duration {
-    let lost_from = until("the standby reports its loss", async || {
+async fn reported_loss(standby: &Admin) -> Duration {
+    until("the standby reports its loss", async || {
         let (asked_at, role) = (elapsed(), standby.describe_role().await.ok()?);
         match role.state {
             RoleState::Primary => Some(Duration::MAX),
             _ => Some(asked_at.saturating_sub(role.loss?)),
         }
     })
-    .await;
+    .await
+}
+
+async fn fail_over(standby: &Admin) {
     let promote = async || {
         let _ = standby.fail_over(Failover::default()).await;
         let role = standby.describe_role().await.ok()?;
         (role.state == RoleState::Primary).then_some(())
     };
     until("the standby is promoted", promote).await;
-    lost_from
 }
 
 /// Waits until one cluster is the primary and the other its standby. Returns the former's index.
@@ -184,27 +188,48 @@ async fn change_roles(regions: &mut [Region; 2], acked: &Acknowledged) {
         let (old_admin, new_admin) = (old.admin.clone(), new.admin.clone());
         let is_failover = rand::random_ratio(1, 3);
         let is_lost = is_failover && rand::random();
-        tracing::info!(round, primary, is_failover, is_lost, "a round begins");
+        let (loses_objects, is_late) = (is_lost && rand::random(), rand::random_ratio(1, 8));
+        tracing::info!(
+            round,
+            primary,
+            is_failover,
+            is_lost,
+            loses_objects,
+            is_late,
+            "a round begins"
+        );
         let operate = async {
             pause(3_000).await;
-            if !is_failover || rand::random_ratio(1, 4) {
+            if !is_failover || rand::random_ratio(1, 4) && !loses_objects {
                 switch_over(&old_admin).await;
             }
-            match is_failover {
-                true => Some(fail_over(&new_admin).await),
-                false => None,
+            if !is_failover || loses_objects {
+                return None;
             }
+            let lost_from = reported_loss(&new_admin).await;
+            fail_over(&new_admin).await;
+            Some(lost_from)
         };
         let disturb_old = async {
-            disturb(old).await;
-            if is_lost {
+            disturb(old, is_late).await;
+            if is_lost && !loses_objects {
                 old.crash().await;
             }
         };
-        let (lost_from, ..) = tokio::join!(operate, disturb_old, disturb(new));
+        let (mut lost_from, ..) = tokio::join!(operate, disturb_old, disturb(new, is_late));
+        if loses_objects {
+            lost_from = Some(reported_loss(&new_admin).await);
+            old.crash().await;
+            old.lag_ms.set(None);
+            old.lose_newest();
+            fail_over(&new_admin).await;
+        }
         pause(5_000).await;
         old.cluster.start_all().await;
         regions.iter().for_each(|region| region.lag_ms.set(Some(0)));
+        if is_late {
+            tokio::time::sleep(LONG_LAG).await;
+        }
         let before = std::mem::replace(&mut primary, settle(regions).await);
         tracing::info!(
             round,

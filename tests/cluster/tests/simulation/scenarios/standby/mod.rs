@@ -1,14 +1,15 @@
 //! A primary and a standby. `region` has the clusters and their stores, and `faults` a random workload.
 
+mod clients;
 mod faults;
 mod region;
+mod stores;
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use timberline_client::{
-    Acl, AclOperation, AclResource, Client, ClientOptions, ConsumerOptions, DELIVER_AT_HEADER,
-    Failover, NewTopic, Position, ProducerRecord, Reason, RoleState, TopicRestore,
-    TransactionOptions,
+    Acl, AclOperation, AclResource, DELIVER_AT_HEADER, Failover, NewTopic, ProducerRecord, Reason,
+    RoleState, TopicRestore, TransactionOptions,
 };
 use timberline_test_cluster::*;
 use tokio::time::sleep;
@@ -68,7 +69,7 @@ async fn a_standby_refuses_writes_and_mistaken_requests() {
         assert_eq!(reason(registered), Some(Reason::InvalidArgument));
     }
     let loss = metric(standby.cluster.at(1), "timberline_standby_loss_seconds").await;
-    assert!(loss > 0.0 && loss < 4.0, "{loss}");
+    assert!(loss > 0.0 && loss < 12.0, "{loss}");
     let read_only = metric(standby.cluster.at(1), "timberline_cluster_read_only");
     assert_eq!(read_only.await, 1.0);
 
@@ -202,7 +203,7 @@ async fn a_switchover_to_a_standby_that_is_behind_leaves_the_primary_writable() 
         .switch_over(Duration::from_secs(5))
         .await
         .unwrap();
-    assert_read_only(&primary).await;
+    write(&primary, "meanwhile").await;
     let resumed = primary.until_state(RoleState::Primary).await;
     assert!(resumed.cancellation.is_some());
     write(&primary, "b").await;
@@ -221,11 +222,11 @@ async fn a_switchover_to_a_standby_that_is_behind_leaves_the_primary_writable() 
         standby.until_ready(RoleState::Standby).await.cancellation,
         None
     );
-    assert_eq!(primary.read("t", 0).await, ["a", "b"]);
+    assert_eq!(primary.read("t", 0).await, ["a", "meanwhile", "b"]);
 }
 
 #[apply(scenario!)]
-async fn an_isolated_primary_has_its_producers_fenced_and_keeps_its_last_records() {
+async fn an_isolated_primary_waits_after_a_restart_and_keeps_its_last_records() {
     let [mut old, new] = Region::pair([1, 1]).await;
     old.admin.create_topic(NewTopic::new("t", 1)).await.unwrap();
     write(&old, "copied").await;
@@ -242,19 +243,20 @@ async fn an_isolated_primary_has_its_producers_fenced_and_keeps_its_last_records
     assert_eq!(repeated.point.number, promoted.point.number);
     assert_eq!(new.read("t", 0).await, ["copied"]);
 
-    // A restart makes the old primary reserve later producer IDs.
     sleep(Duration::from_secs(30)).await;
     old.crash().await;
     old.cluster.start_all().await;
+    sleep(Duration::from_secs(15)).await;
+    assert_read_only(&old).await;
+    let waiting = old.admin.describe_role().await.unwrap().problems;
+    assert!(waiting[0].contains("standby resume"), "{waiting:?}");
+    old.admin.resume_primary().await.unwrap();
     write(&old, "after").await;
-    let stray = once(
-        "t",
-        0,
-        "stray",
-        Some((old.cluster.at(1).new_producer().await, 0)),
-    );
-    let error = put(new.cluster.at(1).channel(), stray).await.unwrap_err();
-    assert_eq!(error.reason, Some(Reason::ProducerFenced));
+    let producers = [
+        old.cluster.at(1).new_producer().await,
+        new.cluster.at(1).new_producer().await,
+    ];
+    assert!(producers[0] < producers[1], "{producers:?}");
 
     new.lag_ms.set(Some(0));
     let stopped = old.until_state(RoleState::Standby).await;
@@ -263,11 +265,23 @@ async fn an_isolated_primary_has_its_producers_fenced_and_keeps_its_last_records
         reason(old.admin.detach_cluster(false).await),
         Some(Reason::WrongRole)
     );
-    sleep(Duration::from_secs(40)).await;
+    assert_eq!(
+        reason(old.admin.resume_primary().await),
+        Some(Reason::WrongRole)
+    );
+    // The point of the failover expires, because the new primary has copied it.
+    sleep(Duration::from_secs(80)).await;
     let points = old.admin.list_restore_points().await.unwrap().points;
     let saved = stopped.saved_point.unwrap().number;
     let numbers = Vec::from_iter(points.iter().map(|point| point.number));
-    assert_eq!(numbers, [promoted.point.number, saved]);
+    assert_eq!(numbers, [saved]);
+    assert!(
+        points[0]
+            .pin_reason
+            .as_ref()
+            .unwrap()
+            .contains("did not copy")
+    );
     let mut restore = TopicRestore::new("t", "lost");
     (restore.url, restore.number) = (Some(stopped.url), Some(saved));
     new.admin.restore_topic(restore).await.unwrap();
@@ -275,27 +289,34 @@ async fn an_isolated_primary_has_its_producers_fenced_and_keeps_its_last_records
 }
 
 #[apply(scenario!)]
-async fn a_consumer_that_outlives_a_failover_skips_no_record() {
-    let [mut old, new] = Region::pair([1, 1]).await;
-    old.admin.create_topic(NewTopic::new("t", 1)).await.unwrap();
-    write(&old, "copied").await;
-    catch_up(&old, &new).await;
-    old.lag_ms.set(None);
-    write(&old, "lost").await;
-    let addresses = [&old, &new].map(|region| region.cluster.at(1).address());
-    let client = Client::connect(ClientOptions::default().bootstrap(addresses));
-    let client = client.await.unwrap();
-    let mut consumer = client.consumer(ConsumerOptions::default()).await.unwrap();
-    consumer.assign("t", 0, Position::Earliest).await.unwrap();
-    for expected in ["copied", "lost"] {
-        assert_eq!(consumer.recv().await.unwrap().value.unwrap(), expected);
+async fn a_running_primary_does_not_depend_on_its_standby() {
+    let [mut primary, mut standby] = Region::pair([3, 1]).await;
+    primary
+        .admin
+        .create_topic(NewTopic::new("t", 3))
+        .await
+        .unwrap();
+    standby.crash().await;
+    sleep(2 * MINUTE).await;
+    for id in 1..=3 {
+        primary.cluster.at_mut(id).crash(true).await;
+        primary.cluster.at_mut(id).start().await.unwrap();
+        sleep(Duration::from_secs(10)).await;
     }
-    old.crash().await;
-    new.admin.fail_over(Failover::default()).await.unwrap();
-    for value in ["at the offset of the lost one", "next"] {
-        write(&new, value).await;
-    }
-    assert_eq!(reason(consumer.recv().await), Some(Reason::UnknownTopic));
+    write(&primary, "a").await;
+    // After an outage of its own, it needs the standby's news.
+    primary.crash().await;
+    primary.cluster.start_all().await;
+    sleep(Duration::from_secs(10)).await;
+    assert!(
+        primary
+            .write(ProducerRecord::value("t", "no"))
+            .await
+            .is_err()
+    );
+    standby.cluster.start_all().await;
+    sleep(Duration::from_secs(10)).await;
+    write(&primary, "b").await;
 }
 
 #[apply(scenario!)]

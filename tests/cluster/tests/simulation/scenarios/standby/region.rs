@@ -1,6 +1,6 @@
 //! A cluster with its store, and a replica of that store.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -15,12 +15,19 @@ use timberline_client::{
 use timberline_test_cluster::simulation::elapsed;
 use timberline_test_cluster::*;
 
+/// The replica can lose the objects that have arrived within this time.
+const UNSAFE: Duration = Duration::from_secs(3);
+
+/// When each object has reached the replica.
+type Arrivals = Rc<RefCell<BTreeMap<PathBuf, Duration>>>;
+
 pub(super) struct Region {
     pub(super) cluster: Cluster,
     pub(super) client: Client,
     pub(super) admin: Admin,
     /// The longest time that a change takes to reach the replica, in ms. `None` stops replication.
     pub(super) lag_ms: Rc<Cell<Option<u64>>>,
+    arrivals: Arrivals,
     dir: TempDir,
 }
 
@@ -43,7 +50,7 @@ fn objects(root: &Path) -> BTreeMap<PathBuf, (u64, Vec<u8>)> {
 }
 
 /// Copies each change after a delay of its own, so that an old version can replace a newer one.
-async fn replicate(from: PathBuf, to: PathBuf, lag_ms: Rc<Cell<Option<u64>>>) {
+async fn replicate(from: PathBuf, to: PathBuf, lag_ms: Rc<Cell<Option<u64>>>, arrivals: Arrivals) {
     let (mut seen, mut pending) = (BTreeMap::new(), Vec::new());
     loop {
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -54,10 +61,9 @@ async fn replicate(from: PathBuf, to: PathBuf, lag_ms: Rc<Cell<Option<u64>>>) {
             .filter(|name| seen.get(*name) != current.get(*name));
         for name in changed.chain(seen.keys().filter(|name| !current.contains_key(*name))) {
             let content = std::fs::read(from.join(name)).ok();
-            let delay_ms = if content.is_some() {
-                rand::random_range(0..=lag_ms)
-            } else {
-                10_000
+            let delay_ms = match content {
+                Some(_) => rand::random_range(0..=lag_ms),
+                None => 10_000 + lag_ms,
             };
             pending.push((
                 elapsed() + Duration::from_millis(delay_ms),
@@ -73,7 +79,8 @@ async fn replicate(from: PathBuf, to: PathBuf, lag_ms: Rc<Cell<Option<u64>>>) {
             match content {
                 Some(content) => {
                     std::fs::write(&temporary, content).unwrap();
-                    std::fs::rename(temporary, path).unwrap();
+                    std::fs::rename(temporary, &path).unwrap();
+                    arrivals.borrow_mut().entry(path).or_insert_with(elapsed);
                 }
                 None => drop(std::fs::remove_file(path)),
             }
@@ -97,12 +104,19 @@ impl Region {
             config.tier.delete_delay = Span(8_000);
             config.backup.interval = Span(2_000);
             config.backup.retention = Span(10_000);
+            config.backup.replication_delay = Span(UNSAFE.as_millis() as u64);
         }
         cluster.start_all().await;
-        let lag_ms = Rc::new(Cell::new(Some(0)));
-        tokio::task::spawn_local(replicate(store, replica, Rc::clone(&lag_ms)));
+        let (lag_ms, arrivals) = (Rc::new(Cell::new(Some(0))), Arrivals::default());
+        tokio::task::spawn_local(replicate(
+            store,
+            replica,
+            Rc::clone(&lag_ms),
+            Rc::clone(&arrivals),
+        ));
         let options = ClientOptions::default()
             .bootstrap(cluster.addresses())
+            .follows_primary(false)
             .request_timeout(Duration::from_secs(10));
         let client = Client::connect(options).await.unwrap();
         Region {
@@ -110,6 +124,7 @@ impl Region {
             client,
             cluster,
             lag_ms,
+            arrivals,
             dir,
         }
     }
@@ -129,6 +144,26 @@ impl Region {
     pub(super) fn replica_url(&self) -> String {
         let id = self.cluster.up().next().unwrap().cluster_id();
         format!("{}/{id}", self.dir.path().join("replica").display())
+    }
+
+    /// Removes some of the replica's newest objects, as a dual-region bucket does when a region fails.
+    pub(super) fn lose_newest(&self) {
+        for (path, arrived_at) in self.arrivals.borrow().iter() {
+            if *arrived_at + UNSAFE > elapsed() && rand::random_ratio(3, 4) {
+                let _ = std::fs::remove_file(path);
+            }
+        }
+    }
+
+    /// Removes the replica's segment objects, and counts them.
+    pub(super) fn lose_segments(&self) -> usize {
+        let arrivals = self.arrivals.borrow();
+        let segments = arrivals
+            .keys()
+            .filter(|path| path.extension().is_some_and(|extension| extension == "seg"));
+        segments
+            .filter(|path| std::fs::remove_file(path).is_ok())
+            .count()
     }
 
     /// Makes the first block of each segment object in the replica unreadable, and counts them.

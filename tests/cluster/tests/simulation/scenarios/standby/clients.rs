@@ -1,0 +1,115 @@
+//! Applications that keep running while the roles change. They know the addresses of both clusters.
+
+use std::time::Duration;
+
+use timberline_client::{
+    Client, ClientOptions, ConsumerOptions, Failover, GroupOptions, NewTopic, Position,
+    ProducerOptions, ProducerRecord, RoleState,
+};
+use timberline_test_cluster::*;
+use tokio::time::sleep;
+
+use super::region::Region;
+use super::{MINUTE, catch_up, write};
+
+async fn connect(regions: [&Region; 2]) -> Client {
+    let addresses = regions.map(|region| region.cluster.at(1).address());
+    Client::connect(ClientOptions::default().bootstrap(addresses))
+        .await
+        .unwrap()
+}
+
+#[apply(scenario!)]
+async fn switchovers_change_nothing_that_a_producer_and_a_group_can_see() {
+    const RECORDS: i64 = 1000;
+    let [first, second] = Region::pair([3, 3]).await;
+    first
+        .admin
+        .create_topic(NewTopic::new("t", 1))
+        .await
+        .unwrap();
+    let client = connect([&first, &second]).await;
+    let produce = async {
+        let producer = client.producer(ProducerOptions::default()).await.unwrap();
+        let mut deliveries = Vec::new();
+        for number in 0..RECORDS {
+            deliveries.push(
+                producer
+                    .send(ProducerRecord::value("t", number.to_string()))
+                    .await
+                    .unwrap(),
+            );
+            sleep(Duration::from_millis(50)).await;
+        }
+        for (offset, delivery) in (0..).zip(deliveries) {
+            assert_eq!(delivery.await.unwrap().offset, offset);
+        }
+    };
+    let consume = async {
+        let options = GroupOptions::new("g").topics(["t"]);
+        let mut member = client.group_consumer(options).await.unwrap();
+        for offset in 0..RECORDS {
+            let record = tokio::time::timeout(TEST_TIMEOUT, member.recv())
+                .await
+                .unwrap()
+                .unwrap();
+            assert_eq!(
+                (record.offset, record.value.unwrap()),
+                (offset, offset.to_string().into())
+            );
+        }
+        member.close().await.unwrap();
+    };
+    let switch = async {
+        for (old, new) in [(&first, &second), (&second, &first)] {
+            sleep(Duration::from_secs(5)).await;
+            old.admin.switch_over(MINUTE).await.unwrap();
+            new.until_ready(RoleState::Primary).await;
+        }
+    };
+    tokio::join!(produce, consume, switch);
+}
+
+#[apply(scenario!)]
+async fn a_failover_uses_no_offset_again_and_its_clients_continue() {
+    let [mut old, new] = Region::pair([1, 1]).await;
+    old.admin.create_topic(NewTopic::new("t", 1)).await.unwrap();
+    write(&old, "copied").await;
+    let mut stopped = old
+        .client
+        .group_consumer(GroupOptions::new("g").topics(["t"]))
+        .await
+        .unwrap();
+    stopped.recv().await.unwrap();
+    stopped.close().await.unwrap();
+    write(&old, "unread").await;
+    catch_up(&old, &new).await;
+    old.lag_ms.set(None);
+    let client = connect([&old, &new]).await;
+    let producer = client.producer(ProducerOptions::default()).await.unwrap();
+    let send = async |value: &'static str| {
+        producer
+            .send(ProducerRecord::value("t", value))
+            .await?
+            .await
+    };
+    send("lost").await.unwrap();
+    let mut consumer = client.consumer(ConsumerOptions::default()).await.unwrap();
+    consumer.assign("t", 0, Position::Earliest).await.unwrap();
+    for expected in ["copied", "unread", "lost"] {
+        assert_eq!(consumer.recv().await.unwrap().value.unwrap(), expected);
+    }
+    old.crash().await;
+    new.admin.fail_over(Failover::default()).await.unwrap();
+    assert_eq!(send("next").await.unwrap().offset, 4_000_000_000);
+    assert_eq!(consumer.recv().await.unwrap().value.unwrap(), "next");
+    assert_eq!(
+        new.admin
+            .describe_group("g", true)
+            .await
+            .unwrap()
+            .partitions[0]
+            .lag,
+        Some(2)
+    );
+}

@@ -1,0 +1,137 @@
+//! Stores that are late or lose objects, and the objects that either cluster needs.
+
+use std::time::Duration;
+
+use timberline_client::{Failover, NewTopic, ProducerRecord, Reason, RoleState};
+use timberline_test_cluster::*;
+use tokio::time::sleep;
+
+use super::region::Region;
+use super::{MINUTE, catch_up, reason, write};
+
+/// Writes enough for a segment object.
+async fn write_large(region: &Region) -> Vec<String> {
+    let values = Vec::from(["a", "b", "c"].map(|letter| letter.repeat(500_000)));
+    for value in &values {
+        region
+            .write(ProducerRecord::value("t", value.clone()))
+            .await
+            .unwrap();
+    }
+    values
+}
+
+async fn start() -> [Region; 2] {
+    let regions = Region::pair([1, 1]).await;
+    regions[0]
+        .admin
+        .create_topic(NewTopic::new("t", 1))
+        .await
+        .unwrap();
+    regions
+}
+
+#[apply(scenario!)]
+async fn a_switchover_works_with_a_lag_of_minutes() {
+    let regions @ [primary, standby] = &start().await;
+    write(primary, "a").await;
+    for region in regions {
+        region.lag_ms.set(Some(120_000));
+    }
+    sleep(6 * MINUTE).await;
+    primary.until_ready(RoleState::Primary).await;
+    let loss = standby.until_ready(RoleState::Standby).await.loss.unwrap();
+    assert!(loss > Duration::from_secs(10), "{loss:?}");
+    write(primary, "b").await;
+    primary.admin.switch_over(10 * MINUTE).await.unwrap();
+    sleep(12 * MINUTE).await;
+    assert_eq!(
+        primary.until_state(RoleState::Standby).await.saved_point,
+        None
+    );
+    assert_eq!(standby.read("t", 0).await, ["a", "b"]);
+}
+
+#[apply(scenario!)]
+async fn a_lost_object_is_reported_and_prevents_a_switchover_before_writes_stop() {
+    let [primary, standby] = start().await;
+    write_large(&primary).await;
+    catch_up(&primary, &standby).await;
+    assert!(primary.lose_segments() > 0);
+    primary
+        .admin
+        .switch_over(Duration::from_secs(10))
+        .await
+        .unwrap();
+    let cancellation = until("the switchover is cancelled", async || {
+        let status = primary.admin.describe_role().await.unwrap();
+        assert!(matches!(
+            status.state,
+            RoleState::Preparing | RoleState::Primary
+        ));
+        status.cancellation
+    });
+    assert!(cancellation.await.contains("is incomplete: t/0"));
+    let problems = standby.admin.describe_role().await.unwrap().problems;
+    assert!(problems[0].contains("has lost objects"), "{problems:?}");
+}
+
+#[apply(scenario!)]
+async fn a_failover_continues_from_a_complete_point_or_the_chosen_one() {
+    for chooses in [false, true] {
+        let [mut old, new] = start().await;
+        write(&old, "first").await;
+        let first = old.admin.create_restore_point(true, false).await.unwrap();
+        write(&old, "second").await;
+        catch_up(&old, &new).await;
+        write_large(&old).await;
+        catch_up(&old, &new).await;
+        let verified = new.admin.describe_role().await.unwrap().verified_point;
+        old.crash().await;
+        assert!(old.lose_segments() > 0);
+        let mut failover = Failover::default();
+        failover.number = Some(verified.unwrap().number);
+        assert_eq!(
+            reason(new.admin.fail_over(failover).await),
+            Some(Reason::NoRestorePoint)
+        );
+        failover.number = chooses.then_some(first.number);
+        new.admin.fail_over(failover).await.unwrap();
+        let read = new.read("t", 0).await;
+        assert!(
+            read[0] == "first" && (read.len() == 1) == chooses,
+            "{}",
+            read.len()
+        );
+    }
+}
+
+#[apply(scenario!)]
+async fn the_point_of_a_promotion_cannot_be_unpinned_while_it_is_read() {
+    let [first, second] = start().await;
+    let values = write_large(&first).await;
+    first.admin.switch_over(MINUTE).await.unwrap();
+    let point = first
+        .until_state(RoleState::Standby)
+        .await
+        .replaced_at
+        .unwrap();
+    let unpinned = first.admin.pin_restore_point(point.number, false).await;
+    assert_eq!(reason(unpinned), Some(Reason::InvalidArgument));
+    second.until_ready(RoleState::Primary).await;
+    second.admin.switch_over(MINUTE).await.unwrap();
+    first.until_ready(RoleState::Primary).await;
+    sleep(3 * MINUTE).await;
+    for region in [&first, &second] {
+        let points = region.admin.list_restore_points().await.unwrap().points;
+        assert!(points.iter().all(|point| !point.pinned), "{points:?}");
+    }
+    let point = first
+        .admin
+        .create_restore_point(false, false)
+        .await
+        .unwrap();
+    let report = first.admin.verify_restore_point(point.number, true).await;
+    assert_eq!(report.unwrap().damage, []);
+    assert!(first.read("t", 0).await == values);
+}
