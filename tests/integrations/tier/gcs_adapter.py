@@ -51,9 +51,10 @@ def is_signed(token: str, key_file: Path) -> bool:
 
 
 class Adapter(Interceptor):
-    def __init__(self, store_port: int, key_file: Path) -> None:
+    def __init__(self, store_port: int, key_file: Path, reader_key_file: Path | None = None) -> None:
         super().__init__(store_port)
-        self.key_file = key_file
+        # The second key is valid only for downloads and listings.
+        self.key_file, self.reader_key_file = key_file, reader_key_file
         self.denied_permission = ""
         self.has_retention_policy = self.limits_write_rate = False
         # The parts of each incomplete upload, by their numbers.
@@ -67,11 +68,15 @@ class Adapter(Interceptor):
 
     def respond(self, request: Request) -> Response:
         bucket, _, key = request.path[1:].partition("/")
-        if not is_signed(request.headers.get("authorization", "").removeprefix("Bearer "), self.key_file):
+        token = request.headers.get("authorization", "").removeprefix("Bearer ")
+        if self.reader_key_file and is_signed(token, self.reader_key_file):
+            if request.method not in ("GET", "HEAD"):
+                return error(403, "AccessDenied", "Access denied.")
+        elif not is_signed(token, self.key_file):
             return error(401, "AuthenticationRequired", "Authentication required.")
         if not self.exists(bucket):
             return error(404, "NoSuchBucket", "The specified bucket does not exist.")
-        if rejection := self.enforce_policies(request, bucket, key):
+        if rejection := self.reject(request) or self.enforce_policies(request, bucket, key):
             return rejection
         if "uploads" in request.query or "uploadId" in request.query:
             return self.multipart(request, bucket, key)

@@ -15,13 +15,14 @@ import azure_blob
 import bad_input
 import durability
 import gcs
+import regions
 import s3_options
 from fixture import Fixture
 
 from tests.common.stores import S3, Hdfs
 
 Test = Callable[[Fixture], str]
-SUITES: dict[str, dict[str, Test]] = {"azure": azure_blob.CASES, "gcs": gcs.CASES, "s3-options": s3_options.CASES}
+SUITES: dict[str, dict[str, Test]] = {"azure": azure_blob.CASES, "gcs": gcs.CASES, "regions": regions.CASES, "s3-options": s3_options.CASES}
 SKIPPED = 77
 
 

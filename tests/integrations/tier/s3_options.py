@@ -213,12 +213,12 @@ def single_deletes(fixture: Fixture) -> str:
     return "a store without DeleteObjects is reported, and deletion succeeds with tier.bulk_delete = false"
 
 
-def temporary_credentials(store: S3, actions: list[str]) -> dict[str, str]:
+def temporary_credentials(store: S3, actions: list[str], bucket: str = BUCKET, region: str = "us-east-1") -> dict[str, str]:
     """Returns environment variables with credentials that allow only `actions`, on the bucket and the objects below the prefix."""
-    resources = {action: f"arn:aws:s3:::{BUCKET}" + ("" if action == "s3:ListBucket" else f"/{PREFIX}/*") for action in actions}
+    resources = {action: f"arn:aws:s3:::{bucket}" + ("" if action == "s3:ListBucket" else f"/{PREFIX}/*") for action in actions}
     statements = [{"Effect": "Allow", "Action": [action], "Resource": [resource]} for action, resource in resources.items()]
     policy = json.dumps({"Version": "2012-10-17", "Statement": statements})
-    command = ["curl", "-sSf", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:sts", "--user", f"{ACCESS_KEY}:{SECRET_KEY}"]
+    command = ["curl", "-sSf", "--noproxy", "*", "--aws-sigv4", f"aws:amz:{region}:sts", "--user", f"{ACCESS_KEY}:{SECRET_KEY}"]
     command += ["--data", urlencode({"Action": "AssumeRole", "Version": "2011-06-15", "Policy": policy}), f"{store.endpoint}/"]
     response = ElementTree.fromstring(subprocess.check_output(command, timeout=TIMEOUT_S))
     fields = {"AWS_ACCESS_KEY_ID": "AccessKeyId", "AWS_SECRET_ACCESS_KEY": "SecretAccessKey", "AWS_SESSION_TOKEN": "SessionToken"}
