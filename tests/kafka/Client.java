@@ -25,6 +25,8 @@ import org.apache.kafka.common.serialization.StringSerializer;
  *
  * Client lines BOOTSTRAP TOPIC: the client of scenarios/retries.py.
  *
+ * Client feed BOOTSTRAP TOPIC | follow BOOTSTRAP TOPIC GROUP: the clients of scenarios/regions.py.
+ *
  * Client load: the client of `timberline drill --client`.
  */
 class Client {
@@ -35,6 +37,10 @@ class Client {
             transact(arguments[1], arguments[2], Integer.parseInt(arguments[3]), Integer.parseInt(arguments[4]));
         } else if (arguments[0].equals("lines")) {
             lines(arguments[1], arguments[2]);
+        } else if (arguments[0].equals("feed")) {
+            feed(arguments[1], arguments[2]);
+        } else if (arguments[0].equals("follow")) {
+            follow(arguments[1], arguments[2], arguments[3]);
         } else if (arguments[0].equals("load")) {
             load();
         } else {
@@ -68,6 +74,30 @@ class Client {
                 new KafkaProducer<>(options, new StringSerializer(), new StringSerializer())) {
             for (String line = IO.readln(); line != null; line = IO.readln()) {
                 producer.send(new ProducerRecord<>(topic, line)).get();
+            }
+        }
+    }
+
+    static void feed(String bootstrap, String topic) {
+        try (KafkaProducer<String, String> producer =
+                new KafkaProducer<>(Map.of("bootstrap.servers", bootstrap), new StringSerializer(), new StringSerializer())) {
+            for (String line = IO.readln(); line != null; line = IO.readln()) {
+                String number = line;
+                producer.send(new ProducerRecord<>(topic, number, number), (_, error) ->
+                        IO.println(error == null ? "done " + number : error));
+            }
+        }
+    }
+
+    static void follow(String bootstrap, String topic, String group) {
+        Map<String, Object> options = Map.of("bootstrap.servers", bootstrap, "group.id", group);
+        try (KafkaConsumer<String, String> consumer =
+                new KafkaConsumer<>(options, new StringDeserializer(), new StringDeserializer())) {
+            consumer.subscribe(List.of(topic));
+            while (true) {
+                for (var record : consumer.poll(Duration.ofSeconds(1))) {
+                    IO.println("done " + record.partition() + "/" + record.offset() + " " + record.value());
+                }
             }
         }
     }

@@ -6,6 +6,8 @@ librdkafka.py transact BOOTSTRAP TOPIC FROM TO: the same numbers in transactions
 
 librdkafka.py lines BOOTSTRAP TOPIC: the client of scenarios/retries.py.
 
+librdkafka.py feed BOOTSTRAP TOPIC | follow BOOTSTRAP TOPIC GROUP: the clients of scenarios/regions.py.
+
 librdkafka.py load: the client of `timberline drill --client`.
 """
 
@@ -58,6 +60,27 @@ def lines(bootstrap: str, topic: str) -> None:
         producer.flush()
         if error := results.pop():
             sys.exit(str(error))
+
+
+def feed(bootstrap: str, topic: str) -> None:
+    producer = Producer({"bootstrap.servers": bootstrap, "enable.idempotence": True})
+
+    def report(error: KafkaError | None, message: Message) -> None:
+        print(error or f"done {message.value().decode()}", flush=True)
+
+    # Input arrives steadily, so polling once per line is enough.
+    for number in map(str.strip, sys.stdin):
+        producer.produce(topic, number, number, on_delivery=report)
+        producer.poll(0)
+    producer.flush()
+
+
+def follow(bootstrap: str, topic: str, group: str) -> None:
+    consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": group})
+    consumer.subscribe([topic])
+    while True:
+        if (message := consumer.poll(1)) is not None:
+            print(message.error() or f"done {message.partition()}/{message.offset()} {message.value().decode()}", flush=True)
 
 
 def transact(bootstrap: str, topic: str, first: int, last: int) -> None:
@@ -157,6 +180,10 @@ if __name__ == "__main__":
         transact(sys.argv[2], sys.argv[3], int(sys.argv[4]), int(sys.argv[5]))
     elif sys.argv[1] == "lines":
         lines(*sys.argv[2:4])
+    elif sys.argv[1] == "feed":
+        feed(*sys.argv[2:4])
+    elif sys.argv[1] == "follow":
+        follow(*sys.argv[2:5])
     elif sys.argv[1] == "load":
         load()
     else:

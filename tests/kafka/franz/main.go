@@ -4,6 +4,8 @@
 //	franz read BOOTSTRAP TOPIC GROUP       until nothing came for five seconds
 //	franz transact BOOTSTRAP TOPIC FROM TO  the same numbers in transactions, some of which are aborted first
 //	franz lines BOOTSTRAP TOPIC            the client of scenarios/retries.py
+//	franz feed BOOTSTRAP TOPIC             the producer of scenarios/regions.py
+//	franz follow BOOTSTRAP TOPIC GROUP     its consumer
 //	franz steps BOOTSTRAP                  the client of scenarios/client.py
 //	franz member KEY=VALUE…                the client of explain/case.py
 //	franz load                             the client of `timberline drill --client`
@@ -38,6 +40,10 @@ func main() {
 		read(args[1], args[2], args[3])
 	case len(args) == 3 && args[0] == "lines":
 		writeLines(args[1], args[2])
+	case len(args) == 3 && args[0] == "feed":
+		feed(args[1], args[2])
+	case len(args) == 4 && args[0] == "follow":
+		follow(args[1], args[2], args[3])
 	case len(args) == 2 && args[0] == "steps":
 		steps(args[1])
 	case len(args) > 1 && args[0] == "member":
@@ -45,7 +51,7 @@ func main() {
 	case len(args) == 1 && args[0] == "load":
 		load()
 	default:
-		log.Fatal("franz write|transact BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP | lines BOOTSTRAP TOPIC | steps BOOTSTRAP | load")
+		log.Fatal("franz write|transact BOOTSTRAP TOPIC FROM TO | read|follow BOOTSTRAP TOPIC GROUP | lines|feed BOOTSTRAP TOPIC | steps BOOTSTRAP | load")
 	}
 }
 
@@ -91,6 +97,34 @@ func writeLines(bootstrap, topic string) {
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		if err := producer.ProduceSync(context.Background(), kgo.StringRecord(lines.Text())).FirstErr(); err != nil {
 			log.Fatal(err)
+		}
+	}
+}
+
+func feed(bootstrap, topic string) {
+	producer := client(bootstrap, kgo.DefaultProduceTopic(topic))
+	defer producer.Close()
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+		producer.Produce(context.Background(), kgo.KeyStringRecord(lines.Text(), lines.Text()), func(record *kgo.Record, err error) {
+			if err != nil {
+				fmt.Println(err)
+			} else {
+				fmt.Printf("done %s\n", record.Value)
+			}
+		})
+	}
+	if err := producer.Flush(context.Background()); err != nil {
+		log.Fatal(err)
+	}
+}
+
+func follow(bootstrap, topic, group string) {
+	consumer := client(bootstrap, kgo.ConsumerGroup(group), kgo.ConsumeTopics(topic))
+	for {
+		fetches := consumer.PollFetches(context.Background())
+		fetches.EachError(func(_ string, _ int32, err error) { fmt.Println(err) })
+		for _, record := range fetches.Records() {
+			fmt.Printf("done %d/%d %s\n", record.Partition, record.Offset, record.Value)
 		}
 	}
 }
