@@ -100,6 +100,7 @@ codes! {
     ShareSessionNotFound = 122,
     InvalidShareSessionEpoch = 123,
     InvalidRegularExpression = 128,
+    RebootstrapRequired = 129,
     ShareSessionLimitReached = 133,
 }
 

@@ -31,6 +31,8 @@ pub struct Listed {
     pub name: String,
     /// The object's size in bytes.
     pub len: u64,
+    /// When it was written, in Unix milliseconds.
+    pub written_ms: i64,
 }
 
 /// An object store. Names are relative to its URL, with `/` between their parts.

@@ -13,6 +13,8 @@ use timberline_storage::disk::FaultDisk;
 use timberline_storage::{DurableDirectory, DurableLog, ReplicaId};
 use tracing::subscriber::{NoSubscriber, with_default};
 
+/// A restore raises the terms by this much.
+const TERM_STRIDE: u64 = 1 << 20;
 /// One promise in this many is verified by a whole recovery, if [`Promises::samples_recoveries`] is set.
 const RECOVERY_RARITY: u32 = 200;
 
@@ -114,7 +116,10 @@ fn is_majority(voters: &[u64], has_entry: impl Fn(u64) -> bool) -> bool {
 pub(crate) struct Promises {
     directories: BTreeMap<IpAddr, Directory>,
     /// By cluster and tag.
-    groups: BTreeMap<(IpAddr, u64), Group>,
+    /// By cluster and history, and by tag.
+    groups: BTreeMap<((IpAddr, u64), u64), Group>,
+    /// The history of each replica. A promotion gives a partition another one, with a stride of terms.
+    histories: BTreeMap<(IpAddr, u64), u64>,
     /// Requires that no file is damaged while its broker runs.
     pub(crate) samples_recoveries: bool,
     /// Set by a test that destroys stored data, after which no promise needs to hold.
@@ -158,9 +163,23 @@ impl Promises {
         if self.samples_recoveries && rand::random_ratio(1, RECOVERY_RARITY) {
             directory.verify_recovery();
         }
+        let history = self
+            .histories
+            .entry((directory.cluster, promise.replica))
+            .or_default();
+        if let PromiseKind::Vote { term, .. }
+        | PromiseKind::Append {
+            term: Some(term), ..
+        }
+        | PromiseKind::Commit {
+            term: Some(term), ..
+        } = promise.kind
+        {
+            *history = (term / TERM_STRIDE).max(*history);
+        }
         let group = self
             .groups
-            .entry((directory.cluster, promise.group))
+            .entry(((directory.cluster, *history), promise.group))
             .or_default();
         match promise.kind {
             PromiseKind::Vote { term, candidate } => assert!(

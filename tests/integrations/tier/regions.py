@@ -31,7 +31,7 @@ TOPIC = "orders"
 NAMES = ("east", "west")
 BACKUP = {"backup.enable": "true", "backup.interval": "2s"}
 # Takes the number of a restore point that has all records, lasts while a region is lost, and yields the options for `standby failover`.
-Outage = Callable[[int], contextlib.AbstractContextManager[list[str]]]
+Outage = Callable[[int], contextlib.AbstractContextManager[None]]
 
 
 class RegionalS3(S3):
@@ -116,25 +116,25 @@ def replication(source: RegionalS3, bucket: str, destination: RegionalS3) -> Ite
         thread.join()
 
 
-def no_outage(_: int) -> contextlib.AbstractContextManager[list[str]]:
-    return contextlib.nullcontext([])
+def no_outage(_: int) -> contextlib.AbstractContextManager[None]:
+    return contextlib.nullcontext()
 
 
 @contextlib.contextmanager
-def stopped_store(store: Store, _: int) -> Iterator[list[str]]:
+def stopped_store(store: Store, _: int) -> Iterator[None]:
     store.kill()
-    yield []
+    yield
     store.start()
 
 
 @contextlib.contextmanager
-def unreplicated_points(adapter: Adapter, point: int) -> Iterator[list[str]]:
+def unreplicated_points(adapter: Adapter, point: int) -> Iterator[None]:
     """The objects that were written after the point are still listed, but cannot be read."""
     paths = [request.path for request in adapter.requests("PUT")]
     position = next(index for index, path in enumerate(paths) if f"/points/{point:012}-" in path)
     lost = set(paths[position + 1 :])
     adapter.reject = lambda request: error(503, "ServiceUnavailable", "The region is down.") if request.path in lost else None
-    yield [f"--at={point}"]
+    yield
     adapter.reject = lambda _: None
 
 
@@ -179,8 +179,8 @@ def check_round_trip(east: Cluster, west: Cluster, secrets: list[str], outage: O
     await_status(west, "standby", point + 1)
 
     east.kill(1)
-    with outage(point) as options:
-        west.command("standby", "failover", "--yes", *options)
+    with outage(point):
+        west.command("standby", "failover", "--yes")
         check_records(west)
         write(west)
         west.command("backup", "status", "--wait")

@@ -247,7 +247,8 @@ class Load:
             self.attempt(check, is_ordered and not lost and not doubled, f"{topic}: {lost} lost, {doubled} stored twice, in order: {is_ordered}")
             for consumer in self.consumers:
                 if consumer.topic == topic:
-                    self.attempt(consumer.expect, stored, since, is_checked, is_failover)
+                    # Java's classic consumer rebalances, and can omit its positions from the commit before that.
+                    self.attempt(consumer.expect, stored, since, is_checked, is_failover or consumer.name.startswith("java"))
                     if not is_failover:
                         self.attempt(consumer.check_errors)
                     elif consumer.errors:

@@ -180,6 +180,7 @@ impl Store for FaultyStore {
                 .iter()
                 .filter(|(name, _)| name.starts_with(&prefix));
             let listed = |(name, object): (&String, &Bytes)| Listed {
+                written_ms: 0,
                 name: name.clone(),
                 len: object.len() as u64,
             };

@@ -23,8 +23,6 @@ const PRODUCE_ADVERTISED_MIN: i16 = 0;
 const TRANSACTIONS: &str = "transaction.version";
 const TRANSACTIONS_WITH_EPOCHS: i16 = 2;
 const SHARE_GROUPS: &str = "share.version";
-/// A standby serves only the clients whose IDs begin with this.
-const STANDBY_READER: &str = "standby-reader";
 /// Rate limit for logging unsupported requests, because such clients reconnect immediately.
 const UNSUPPORTED_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -157,12 +155,8 @@ pub(super) async fn begin(
         client.name.get_or_init(|| name.clone());
         client.session.set_client_name(name);
     }
-    // A client looks up its bootstrap name again only if no broker that it knows responds.
-    let may_stay = || {
-        client.name().starts_with(STANDBY_READER) || client.name() == crate::canary::KAFKA_CLIENT_ID
-    };
-    if client.session.check_not_standby().is_err() && !may_stay() {
-        return Err("another cluster is the primary");
+    if client.session.check_not_standby().is_err() && !client.may_read_standby() {
+        return super::standby::send_away(&head, &message);
     }
     let is_first = client.counted.get().is_none();
     client
@@ -295,7 +289,7 @@ impl Client {
     }
 }
 
-fn read_api_versions(head: &Head, message: &Bytes) -> Option<api_versions::Request> {
+pub(super) fn read_api_versions(head: &Head, message: &Bytes) -> Option<api_versions::Request> {
     let is_api_versions = head.key == api_versions::API.key && (0..=4).contains(&head.version);
     is_api_versions
         .then(|| frame::read_request(message.clone(), head.version))?

@@ -118,6 +118,7 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
         biased;
         // Unlike an error code, this makes every client look up leaders and coordinators again.
         () = withdrawn => tracing::debug!(%peer, "connection closed: the disk hangs"),
+        () = client.must_move() => tracing::debug!(%peer, "connection closed: another cluster is the primary"),
         () = wakeups::combine_per_poll(client.busy.measure(both)) => {}
     }
 }

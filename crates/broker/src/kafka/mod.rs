@@ -34,6 +34,7 @@ mod produce;
 mod reachability;
 mod response;
 mod shares;
+mod standby;
 mod transactions;
 mod waiting;
 

@@ -24,6 +24,8 @@ use super::joining::{AddPartitionsResult, PartitionsToAdd, epochs};
 use super::response::{HandlerResult, Outcome, ResponseFuture};
 use super::{Client, error};
 
+/// Saves the retries of clients that have few. Most switchovers end the connection within this time.
+const SWITCHOVER_DELAY: Duration = Duration::from_secs(5);
 /// Delay before retrying a batch that exceeded the limit on unacknowledged bytes.
 const OVERLOADED_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Minimum delay before a not-leader error, so that all brokers learn of a leadership transfer
@@ -104,7 +106,7 @@ pub(super) async fn begin(
             ..produce::Response::default()
         };
         let (mut failed, mut written_locally, mut led_elsewhere) = (false, false, false);
-        let mut delay_until = arrived;
+        let (mut delay_until, mut has_paused) = (arrived, false);
         for (name, topic_id, parts) in topics {
             let mut responses = Vec::with_capacity(parts.len());
             for (index, part) in parts {
@@ -129,8 +131,17 @@ pub(super) async fn begin(
                         log_start_offset: acked.log_start,
                         ..produce::PartitionProduceResponse::default()
                     },
-                    Some(Err(cause)) => {
+                    Some(Err(mut cause)) => {
                         failed = true;
+                        // Unless it is told the leader, franz-go waits 5 s for metadata before it resends.
+                        let is_franz =
+                            matches!(client.library.get(), Some(super::listing::Library::FranzGo));
+                        if cause.reason == Some(Reason::NoLeader) && !is_franz {
+                            cause.metadata.remove("leader_id");
+                        }
+                        if cause.reason == Some(Reason::ClusterReadOnly) && !is_silent {
+                            has_paused = true;
+                        }
                         if error::code(&cause) == Code::NotLeaderOrFollower {
                             led_elsewhere = true;
                             delay_until = delay_until.max(arrived + rejection_delay(&cause));
@@ -152,6 +163,9 @@ pub(super) async fn begin(
         }
         if led_elsewhere {
             tokio::time::sleep_until(delay_until).await;
+        }
+        if has_paused && client.session.is_switching_over() {
+            tokio::time::sleep_until(arrived + SWITCHOVER_DELAY).await;
         }
         client.track_producing(written_locally, led_elsewhere);
         match (is_silent, failed) {

@@ -338,6 +338,11 @@ impl Session {
         }
     }
 
+    /// Whether a switchover has stopped the writes.
+    pub fn is_switching_over(&self) -> bool {
+        self.node.topology.mode().is_paused()
+    }
+
     /// Resolves when [`Session::check_not_standby`] fails, with its error.
     pub fn becomes_standby(
         &self,

@@ -169,7 +169,13 @@ pub(super) fn submit(
     had_time: bool,
     reply_to: ReplyTo<'_>,
 ) -> Result<(), ApiError> {
-    node.directory.check_client(batch.header().producer_id)?;
+    let origin = match (
+        origin,
+        node.directory.check_client(batch.header().producer_id)?,
+    ) {
+        (WriteOrigin::Sequential, true) => WriteOrigin::Pipelined,
+        _ => origin,
+    };
     let bytes = batch.bytes().len() as u64;
     let permit = node.budget.reserve(partition, bytes)?;
     let trace = node

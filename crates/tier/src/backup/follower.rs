@@ -2,14 +2,20 @@
 //! and in any order. Also reads and writes the object with a cluster's role.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
-use futures::TryStreamExt;
+use futures::stream::FuturesOrdered;
+use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 
 use super::archive::Archive;
 use super::format::{POINTS, PointId, PointInfo, ROLE};
 use super::inventory::Inventory;
 use crate::error::{Error, Result};
+
+/// A failover tries this many of the points that may be unreadable, all at once and for this time.
+const PROBES_MAX: usize = 32;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Verifies each object of a cluster's points once. Only a new follower notices that one has gone.
 pub struct Follower {
@@ -46,6 +52,65 @@ impl Follower {
             }
         }
         Ok((found, lacking))
+    }
+
+    /// Like [`Follower::find`], after the loss of a region. A store that takes `delay_ms` to copy an object
+    /// there may list the newer ones, but fail to read them.
+    ///
+    /// # Errors
+    /// The store's error, except for a point that may have such objects.
+    pub async fn find_surviving(
+        archive: &Archive,
+        numbers: RangeInclusive<u64>,
+        delay_ms: i64,
+    ) -> Result<(Option<PointInfo>, Option<String>)> {
+        let (mut follower, first) = (Follower::new(archive), *numbers.start());
+        let mut points = archive.points_from(first).await?;
+        let Some(newest) = points.last().filter(|_| delay_ms > 0) else {
+            return follower.find(numbers).await;
+        };
+        let from_ms = newest.time_ms - delay_ms;
+        follower.inventory.doubts_from_ms = from_ms;
+        follower.inventory.refresh();
+        // The objects of a point are written before the next one is taken.
+        let safe = points
+            .partition_point(|point| point.time_ms < from_ms)
+            .saturating_sub(1);
+        let doubtful = points.split_off(safe);
+        let mut doubtful = Vec::from_iter(
+            doubtful
+                .into_iter()
+                .rev()
+                .filter(|point| numbers.contains(&point.number)),
+        );
+        let step = doubtful.len().div_ceil(PROBES_MAX).max(1);
+        doubtful = doubtful.into_iter().step_by(step).collect();
+        let probe = |id: &PointId| {
+            tokio::time::timeout(
+                PROBE_TIMEOUT,
+                follower.inventory.check(*id, &|_| true, true),
+            )
+        };
+        let (mut probes, mut lacking) =
+            (FuturesOrdered::from_iter(doubtful.iter().map(probe)), None);
+        for id in &doubtful {
+            let what = match probes.next().await {
+                Some(Ok(Ok((point, losses)))) => match losses.into_iter().next() {
+                    Some(loss) => loss.what,
+                    None => return Ok((point.map(|point| point.info), lacking)),
+                },
+                Some(Ok(Err(error))) => error.to_string(),
+                Some(Err(_)) | None => "the store does not return its objects".to_owned(),
+            };
+            lacking.get_or_insert_with(|| format!("{} is incomplete: {what}", id.describe()));
+        }
+        drop(probes);
+        let last = points
+            .last()
+            .map_or(0, |point| point.number)
+            .min(*numbers.end());
+        let (found, earlier) = follower.find(first..=last).await?;
+        Ok((found, lacking.or(earlier)))
     }
 
     /// Points are tried at doubling distances from the newest, so a late store costs few checks.

@@ -78,6 +78,8 @@ pub struct Inventory {
     sample_one_in: Option<u64>,
     /// Whether the listings are older than the points, so that they lack the newer packs.
     is_outdated: bool,
+    /// Objects that were written from this time on are read even if they are listed.
+    pub(super) doubts_from_ms: i64,
     suspects: HashMap<PartitionId, Vec<Range<i64>>>,
     /// The results of reading objects and extents.
     read: Mutex<HashMap<u64, Option<Loss>>>,
@@ -94,6 +96,7 @@ impl Inventory {
             listings: Mutex::default(),
             sample_one_in: None,
             is_outdated: false,
+            doubts_from_ms: i64::MAX,
             suspects: HashMap::new(),
             read: Mutex::default(),
             logs: Mutex::default(),
@@ -138,8 +141,10 @@ impl Inventory {
     async fn list(&self, directory: &str) -> Result<()> {
         let mut listing = self.archive.bucket.store.list(directory);
         while let Some(object) = listing.try_next().await? {
-            let hash = self.hasher.hash_one(&object.name);
-            self.sizes.lock().insert(hash, object.len);
+            if object.written_ms < self.doubts_from_ms {
+                let hash = self.hasher.hash_one(&object.name);
+                self.sizes.lock().insert(hash, object.len);
+            }
         }
         Ok(())
     }

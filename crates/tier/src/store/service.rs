@@ -262,6 +262,7 @@ impl Store for Service {
             Listed {
                 name: name.trim_start_matches('/').to_owned(),
                 len: object.size,
+                written_ms: object.last_modified.timestamp_millis(),
             }
         };
         request.stream(objects).map_ok(listed).boxed()

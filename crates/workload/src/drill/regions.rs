@@ -52,7 +52,7 @@ async fn run_unboxed(
             tokio::time::sleep(options.interval.mul_f64((round as f64 * 0.618).fract())).await;
             let began = (Instant::now(), now_ms());
             match is_planned {
-                true => drop(old.admin().switch_over(TIMEOUT).await?),
+                true => return begin_switchover(old).await,
                 false => for_each_broker(&mut primary.0, Cluster::kill)?,
             }
             Ok(began)
@@ -74,8 +74,6 @@ async fn run_unboxed(
         };
         await_restore(new, false).await?;
         let elapsed = began.elapsed();
-        // The topics of a former primary get new IDs.
-        standby.1 = Client::connect(standby.0.client_options()).await?;
         state = check(&standby.1, partitions, &mut report.findings).await?;
         if !is_planned {
             for_each_broker(&mut primary.0, Cluster::restart)?;
@@ -115,6 +113,16 @@ async fn await_role(client: &Client, state: RoleState) -> Result<()> {
     let poll = || async { Ok(is_ready(&client.admin().describe_role().await?).then_some(())) };
     let problem = format!("a cluster is not a ready {}", state.as_str());
     until(&problem, TIMEOUT, poll).await
+}
+
+/// Returns the time at which writes have stopped.
+async fn begin_switchover(old: &Client) -> Result<(Instant, u64)> {
+    old.admin().switch_over(TIMEOUT).await?;
+    let poll = || async {
+        let is_prepared = old.admin().describe_role().await?.state != RoleState::Preparing;
+        Ok(is_prepared.then(|| (Instant::now(), now_ms())))
+    };
+    until("the standby has not prepared the switchover", TIMEOUT, poll).await
 }
 
 async fn await_switchover(old: &Client) -> Result<()> {

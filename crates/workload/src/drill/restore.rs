@@ -215,7 +215,7 @@ pub(super) async fn start(options: &RestoreOptions, round: u64) -> Result<(Clust
     }
     let mut cluster = Cluster::start(&cluster)?;
     cluster.wait_ready(START_TIMEOUT).await?;
-    let client = Client::connect(cluster.client_options()).await?;
+    let client = Client::connect(cluster.client_options().follows_primary(false)).await?;
     Ok((cluster, client))
 }
 

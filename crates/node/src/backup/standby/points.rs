@@ -164,9 +164,11 @@ pub(super) async fn choose(
 ) -> Result<(PointId, i64, Option<String>), ApiError> {
     let peer = role.peer.clone().unwrap_or_default();
     let numbers = number.unwrap_or(0).max(peer.first_point)..=number.unwrap_or(u64::MAX);
-    let found = Follower::new(&archive_of(backup, &peer)?)
-        .find(numbers)
-        .await;
+    let (archive, delay_ms) = (
+        archive_of(backup, &peer)?,
+        backup.settings.replication_delay.0 as i64,
+    );
+    let found = Follower::find_surviving(&archive, numbers, delay_ms).await;
     match found.map_err(|error| from_tier(&error))? {
         (Some(point), lacking) => Ok((point.id, point.interval_ms as i64, lacking)),
         (None, lacking) => {

@@ -145,14 +145,15 @@ impl Directory {
         self.fenced_below.store(producer_id, Ordering::Release);
     }
 
-    /// Like [`Directory::check_not_fenced`], except that clients follow a promotion.
+    /// Like [`Directory::check_not_fenced`], except that clients follow a promotion. Returns whether
+    /// the producer has done that, so that its earlier batches are unknown here.
     ///
     /// # Errors
     /// `PRODUCER_FENCED`.
-    pub(crate) fn check_client(&self, producer_id: i64) -> Result<(), ApiError> {
-        match self.admits_idempotent.load(Ordering::Acquire) {
-            true => Ok(()),
-            false => self.check_not_fenced(producer_id),
+    pub(crate) fn check_client(&self, producer_id: i64) -> Result<bool, ApiError> {
+        match self.check_not_fenced(producer_id) {
+            Err(_) if self.admits_idempotent.load(Ordering::Acquire) => Ok(true),
+            checked => checked.map(|()| false),
         }
     }
 

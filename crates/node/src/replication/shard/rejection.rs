@@ -1,6 +1,7 @@
 //! Maps a replica's rejections to client errors.
 
 use timberline_consensus::ProposalRejection;
+use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::BatchHeader;
 use timberline_replica::{Rejection, TransactionFault};
@@ -25,7 +26,9 @@ pub(super) fn rejection_error(
         Rejection::Early {
             rejected_locally,
             remaining_wait,
-        } => api_errors::earlier_batch_missing(rejected_locally, remaining_wait),
+        } => api_errors::earlier_batch_missing(rejected_locally, remaining_wait)
+            .with_detail(detail::LEADER_ID, topology.me())
+            .with_detail(detail::LEADER_EPOCH, partition.leader_state().term),
         Rejection::TooManyProducers => api_errors::too_many_producers(),
         Rejection::DiskFull(brokers) => api_errors::disks_full(&brokers),
         Rejection::ReadOnly => role::read_only(&topology.role.load()),

@@ -77,33 +77,40 @@ async fn a_lost_object_is_reported_and_prevents_a_switchover_before_writes_stop(
 }
 
 #[apply(scenario!)]
-async fn a_failover_continues_from_a_complete_point_or_the_chosen_one() {
-    for chooses in [false, true] {
-        let [mut old, new] = start().await;
-        write(&old, "first").await;
-        let first = old.admin.create_restore_point(true, false).await.unwrap();
-        write(&old, "second").await;
-        catch_up(&old, &new).await;
-        write_large(&old).await;
-        catch_up(&old, &new).await;
-        let verified = new.admin.describe_role().await.unwrap().verified_point;
-        old.crash().await;
-        assert!(old.lose_segments() > 0);
-        let mut failover = Failover::default();
-        failover.number = Some(verified.unwrap().number);
-        assert_eq!(
-            reason(new.admin.fail_over(failover).await),
-            Some(Reason::NoRestorePoint)
-        );
-        failover.number = chooses.then_some(first.number);
-        new.admin.fail_over(failover).await.unwrap();
-        let read = new.read("t", 0).await;
-        assert!(
-            read[0] == "first" && (read.len() == 1) == chooses,
-            "{}",
-            read.len()
-        );
-    }
+async fn a_failover_continues_from_the_newest_complete_point() {
+    fail_over_without_segments(false).await;
+}
+
+#[apply(scenario!)]
+async fn a_failover_continues_from_the_chosen_point() {
+    fail_over_without_segments(true).await;
+}
+
+async fn fail_over_without_segments(chooses: bool) {
+    let [mut old, new] = start().await;
+    write(&old, "first").await;
+    let first = old.admin.create_restore_point(true, false).await.unwrap();
+    write(&old, "second").await;
+    catch_up(&old, &new).await;
+    write_large(&old).await;
+    catch_up(&old, &new).await;
+    let verified = new.admin.describe_role().await.unwrap().verified_point;
+    old.crash().await;
+    assert!(old.lose_segments() > 0);
+    let mut failover = Failover::default();
+    failover.number = Some(verified.unwrap().number);
+    assert_eq!(
+        reason(new.admin.fail_over(failover).await),
+        Some(Reason::NoRestorePoint)
+    );
+    failover.number = chooses.then_some(first.number);
+    new.admin.fail_over(failover).await.unwrap();
+    let read = new.read("t", 0).await;
+    assert!(
+        read[0] == "first" && (read.len() == 1) == chooses,
+        "{}",
+        read.len()
+    );
 }
 
 #[apply(scenario!)]
