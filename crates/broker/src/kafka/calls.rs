@@ -155,8 +155,11 @@ pub(super) async fn begin(
         client.name.get_or_init(|| name.clone());
         client.session.set_client_name(name);
     }
-    if client.session.check_not_standby().is_err() && !client.may_read_standby() {
-        return super::standby::send_away(&head, &message);
+    if client.session.check_not_standby().is_err()
+        && !client.may_read_standby()
+        && let Some(response) = super::standby::send_away(client, &head, &message)?
+    {
+        return Ok(response);
     }
     let is_first = client.counted.get().is_none();
     client

@@ -2,16 +2,20 @@
 //! broker that they know responds.
 
 use bytes::Bytes;
-use timberline_kafka::messages::api_versions;
+use timberline_kafka::messages::{
+    api_versions, find_coordinator, metadata, sasl_authenticate, sasl_handshake,
+};
 use timberline_kafka::{Code, Head, frame};
 
 use super::Client;
-use super::calls::{Features, read_api_versions, versions};
+use super::calls::read_api_versions;
 use super::listing::Library;
 use super::response::{Outcome, Pending};
 
 /// A standby serves the clients whose IDs begin with this.
 const STANDBY_READER: &str = "standby-reader";
+/// The version of Metadata that has `REBOOTSTRAP_REQUIRED`.
+const REBOOTSTRAP_VERSION: i16 = 13;
 
 impl Client {
     pub(super) fn may_read_standby(&self) -> bool {
@@ -28,21 +32,48 @@ impl Client {
     }
 }
 
-/// Closes the connection, except for Java's client, which can take half a minute to give up by itself.
-pub(super) fn send_away(head: &Head, message: &Bytes) -> Result<Pending, &'static str> {
-    let library =
-        |request: api_versions::Request| Library::of(head.version, &request.client_software_name);
-    let pieces = match read_api_versions(head, message).map(library) {
-        Some(Library::Java) => {
-            let response = api_versions::Response {
-                error_code: Code::RebootstrapRequired.number(),
-                ..api_versions::Response::default()
-            };
-            frame::response::<api_versions::Request>(&response, head.version, head.correlation_id)
-        }
-        // The client repeats a request that is too new, which then has its name.
-        None if head.key == api_versions::API.key => versions(head, Features::default()),
-        _ => return Err("another cluster is the primary"),
+/// Responds to a request in place of its handler, or closes the connection.
+///
+/// Java's client can take half a minute to give up by itself, so from version 4 it may get as far as a
+/// Metadata response that tells it to. The same error in an ApiVersions response can crash it.
+pub(super) fn send_away(
+    client: &Client,
+    head: &Head,
+    message: &Bytes,
+) -> Result<Option<Pending>, &'static str> {
+    let may_proceed = if head.key == api_versions::API.key {
+        // A client repeats a request that is too new, which then has its name.
+        read_api_versions(head, message).is_none_or(|request| {
+            let major = request
+                .client_software_version
+                .split('.')
+                .next()
+                .and_then(|text| text.parse().ok());
+            matches!(
+                Library::of(head.version, &request.client_software_name),
+                Library::Java
+            ) && major >= Some(4_u32)
+        })
+    } else if head.key == metadata::API.key && head.version == REBOOTSTRAP_VERSION {
+        let response = metadata::Response {
+            error_code: Code::RebootstrapRequired.number(),
+            ..metadata::Response::default()
+        };
+        let pieces =
+            frame::response::<metadata::Request>(&response, head.version, head.correlation_id);
+        return Ok(Some(Pending::Response(Box::pin(async {
+            Outcome::Send(pieces)
+        }))));
+    } else {
+        let precedes_metadata = [
+            sasl_handshake::API,
+            sasl_authenticate::API,
+            find_coordinator::API,
+        ];
+        matches!(client.library.get(), Some(Library::Java))
+            && precedes_metadata.iter().any(|api| api.key == head.key)
     };
-    Ok(Pending::Response(Box::pin(async { Outcome::Send(pieces) })))
+    may_proceed
+        .then_some(None)
+        .ok_or("another cluster is the primary")
 }

@@ -6,7 +6,9 @@ use timberline_client::{
     Client, ClientOptions, ConsumerOptions, Failover, GroupOptions, NewTopic, Position,
     ProducerOptions, ProducerRecord, RoleState,
 };
+use timberline_kafka::messages::metadata;
 use timberline_test_cluster::*;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
 use super::region::Region;
@@ -111,5 +113,33 @@ async fn a_failover_uses_no_offset_again_and_its_clients_continue() {
             .partitions[0]
             .lag,
         Some(2)
+    );
+}
+
+#[apply(scenario!)]
+async fn only_the_primary_is_offered_to_load_balancers_and_kafka_clients() {
+    let [first, second] = Region::pair([1, 1]).await;
+    let is_offered = async |region: &Region| {
+        let broker = region.cluster.at(1).broker();
+        let mut http = tcp(broker.http_addr()).await.unwrap();
+        http.write_all(b"GET /primaryz HTTP/1.1\r\nHost: t\r\n\r\n")
+            .await
+            .unwrap();
+        let mut status = [0; 12];
+        http.read_exact(&mut status).await.unwrap();
+        let mut client = kafka::Client::connect(broker.kafka_addr().unwrap()).await;
+        client.send(&metadata::Request::default(), 9).await;
+        (status.ends_with(b"200"), client.frame().await.is_some())
+    };
+    assert_eq!(
+        [is_offered(&first).await, is_offered(&second).await],
+        [(true, true), (false, false)]
+    );
+    let mut idle = kafka::Client::connect(first.cluster.at(1).broker().kafka_addr().unwrap()).await;
+    first.admin.switch_over(MINUTE).await.unwrap();
+    assert_eq!(idle.frame().await, None);
+    assert_eq!(
+        [is_offered(&first).await, is_offered(&second).await],
+        [(false, false), (true, true)]
     );
 }
