@@ -12,7 +12,7 @@ use timberline_proto::error::Reason;
 use timberline_proto::items;
 use tokio::sync::SemaphorePermit;
 
-use super::listing::Library;
+use super::listing::{Library, read_api_versions};
 use super::response::{Outcome, Pending, StartedCommit};
 use super::{Client, admin, cluster, fetch, groups, login, offsets, produce, shares, transactions};
 
@@ -290,13 +290,6 @@ impl Client {
             "closing the connection of a Kafka client that used an unsupported API version"
         );
     }
-}
-
-pub(super) fn read_api_versions(head: &Head, message: &Bytes) -> Option<api_versions::Request> {
-    let is_api_versions = head.key == api_versions::API.key && (0..=4).contains(&head.version);
-    is_api_versions
-        .then(|| frame::read_request(message.clone(), head.version))?
-        .ok()
 }
 
 /// Counts a connection by client software, which libraries report in their initial ApiVersions

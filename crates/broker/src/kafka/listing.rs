@@ -3,7 +3,10 @@
 
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use timberline_kafka::messages::api_versions;
 use timberline_kafka::messages::metadata::{MetadataResponseTopic, Request};
+use timberline_kafka::{Head, frame};
 use timberline_runtime::sync::Mutex;
 
 use super::Client;
@@ -16,6 +19,13 @@ const KAFKA_GO_METADATA_VERSION: i16 = 8;
 
 /// How long kafka-python can remain unaware of a replica in its rack.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) fn read_api_versions(head: &Head, message: &Bytes) -> Option<api_versions::Request> {
+    let is_api_versions = head.key == api_versions::API.key && (0..=4).contains(&head.version);
+    is_api_versions
+        .then(|| frame::read_request(message.clone(), head.version))?
+        .ok()
+}
 
 /// What a connection's ApiVersions request reveals about its library.
 pub(super) enum Library {

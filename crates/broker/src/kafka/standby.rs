@@ -8,8 +8,7 @@ use timberline_kafka::messages::{
 use timberline_kafka::{Code, Head, frame};
 
 use super::Client;
-use super::calls::read_api_versions;
-use super::listing::Library;
+use super::listing::{Library, read_api_versions};
 use super::response::{Outcome, Pending};
 
 /// A standby serves the clients whose IDs begin with this.
