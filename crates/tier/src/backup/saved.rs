@@ -250,11 +250,12 @@ impl SavedLog {
     }
 
     /// Returns the next batches to append to a new log that ends at `offset`. Empty batches fill
-    /// the gaps. The list is empty if the log is complete.
+    /// the gaps. The list is empty if the log is complete. With `keeps_producers`, idempotent batches keep
+    /// their sequences, so that a retry of one is recognized.
     ///
     /// # Errors
     /// As [`SavedLog::read`].
-    pub async fn replay(&self, mut offset: i64) -> Result<Vec<Batch>> {
+    pub async fn replay(&self, mut offset: i64, keeps_producers: bool) -> Result<Vec<Batch>> {
         let (read, mut batches) = (self.read(offset).await?, Vec::new());
         if read.is_empty() {
             batches.extend(Batch::gap(offset..self.entry.end));
@@ -263,6 +264,10 @@ impl SavedLog {
             let header = *batch.header();
             batches.extend(Batch::gap(offset..header.base_offset));
             offset = header.next_offset();
+            if keeps_producers && !header.is_transactional() {
+                batches.push(batch);
+                continue;
+            }
             // The ID must stay, because a transaction may begin in the uploaded records. Each batch
             // ends at the highest sequence, so that the producer can start at 0 in a restored topic.
             let producer = header.is_transactional().then_some(ProducerStamp {

@@ -151,7 +151,11 @@ async fn load(
             .await
             .map_err(of_tier)?;
         while offset < restored.end {
-            for batch in saved.replay(offset).await.map_err(of_tier)? {
+            for batch in saved
+                .replay(offset, restored.topic.is_switchover)
+                .await
+                .map_err(of_tier)?
+            {
                 offset = batch.header().next_offset();
                 append(host, partition, batch, &mut pending).await?;
             }

@@ -146,7 +146,7 @@ impl Directory {
     }
 
     /// Like [`Directory::check_not_fenced`], except that clients follow a promotion. Returns whether
-    /// the producer has done that, so that its earlier batches are unknown here.
+    /// the producer has done that, so that its earlier batches may be unknown here.
     ///
     /// # Errors
     /// `PRODUCER_FENCED`.

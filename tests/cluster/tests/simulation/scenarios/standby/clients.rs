@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use timberline_client::{
-    Client, ClientOptions, ConsumerOptions, Failover, GroupOptions, NewTopic, Position,
-    ProducerOptions, ProducerRecord, RoleState,
+    Client, ClientOptions, ConsumerOptions, DELIVER_AT_HEADER, Failover, GroupOptions, NewTopic,
+    Position, ProducerOptions, ProducerRecord, RoleState,
 };
 use timberline_kafka::messages::metadata;
 use timberline_test_cluster::*;
@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
 use super::region::Region;
-use super::{MINUTE, catch_up, write};
+use super::{MINUTE, catch_up, now_ms, write};
 
 async fn connect(regions: [&Region; 2]) -> Client {
     let addresses = regions.map(|region| region.cluster.at(1).address());
@@ -142,4 +142,27 @@ async fn only_the_primary_is_offered_to_load_balancers_and_kafka_clients() {
         [is_offered(&first).await, is_offered(&second).await],
         [(false, false), (true, true)]
     );
+}
+
+#[apply(scenario!)]
+async fn a_switchover_delivers_each_delayed_record_once() {
+    let [first, second] = Region::pair([1, 1]).await;
+    let delays = NewTopic::new("later", 1).config("delivery.target", "due");
+    for topic in [NewTopic::new("due", 1), delays] {
+        first.admin.create_topic(topic).await.unwrap();
+    }
+    let producer = first.client.producer(ProducerOptions::default()).await;
+    let (producer, start_ms) = (producer.unwrap(), now_ms() + 1000);
+    for number in 0..2000 {
+        let record = ProducerRecord::value("later", number.to_string())
+            .with_header_value(DELIVER_AT_HEADER, (start_ms + 10 * number).to_string());
+        producer.send(record).await.unwrap();
+    }
+    producer.close().await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+    first.admin.switch_over(MINUTE).await.unwrap();
+    assert!(now_ms() < start_ms + 20_000);
+    sleep(MINUTE).await;
+    let expected = Vec::from_iter((0..2000).map(|number| number.to_string()));
+    assert_eq!(second.read("due", 0).await, expected);
 }
