@@ -146,7 +146,11 @@ impl Node {
     /// Why a load balancer must not send new clients to this cluster.
     pub fn not_primary(&self) -> Option<String> {
         use timberline_state::metadata::role::{self, Mode};
+        let table = self.metadata.table();
         match self.topology.mode() {
+            Mode::Primary if table.role().peer.is_none() && !table.has_user_topics() => Some(
+                "the cluster has no topics and no standby, so it may become a standby".to_owned(),
+            ),
             // The other cluster cannot have taken over yet.
             Mode::Primary | Mode::Preparing(_) | Mode::Frozen { .. } => {
                 (!self.topology.is_role_certain()).then(|| role::UNCONFIRMED.to_owned())

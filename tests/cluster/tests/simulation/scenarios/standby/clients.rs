@@ -116,20 +116,27 @@ async fn a_failover_uses_no_offset_again_and_its_clients_continue() {
     );
 }
 
+async fn is_primary(cluster: &Cluster) -> bool {
+    let mut http = tcp(cluster.at(1).broker().http_addr()).await.unwrap();
+    http.write_all(b"GET /primaryz HTTP/1.1\r\nHost: t\r\n\r\n")
+        .await
+        .unwrap();
+    let mut status = [0; 12];
+    http.read_exact(&mut status).await.unwrap();
+    status.ends_with(b"200")
+}
+
 #[apply(scenario!)]
 async fn only_the_primary_is_offered_to_load_balancers_and_kafka_clients() {
     let [first, second] = Region::pair([1, 1]).await;
     let is_offered = async |region: &Region| {
         let broker = region.cluster.at(1).broker();
-        let mut http = tcp(broker.http_addr()).await.unwrap();
-        http.write_all(b"GET /primaryz HTTP/1.1\r\nHost: t\r\n\r\n")
-            .await
-            .unwrap();
-        let mut status = [0; 12];
-        http.read_exact(&mut status).await.unwrap();
         let mut client = kafka::Client::connect(broker.kafka_addr().unwrap()).await;
         client.send(&metadata::Request::default(), 9).await;
-        (status.ends_with(b"200"), client.frame().await.is_some())
+        (
+            is_primary(&region.cluster).await,
+            client.frame().await.is_some(),
+        )
     };
     assert_eq!(
         [is_offered(&first).await, is_offered(&second).await],
@@ -165,4 +172,12 @@ async fn a_switchover_delivers_each_delayed_record_once() {
     sleep(MINUTE).await;
     let expected = Vec::from_iter((0..2000).map(|number| number.to_string()));
     assert_eq!(second.read("due", 0).await, expected);
+}
+
+#[apply(scenario!)]
+async fn an_empty_cluster_is_not_offered_to_load_balancers() {
+    let cluster = Cluster::start(1).await;
+    assert!(!is_primary(&cluster).await);
+    cluster.topic("t", 1, 1).await;
+    assert!(is_primary(&cluster).await);
 }
