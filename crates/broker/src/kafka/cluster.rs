@@ -167,7 +167,8 @@ pub(super) async fn metadata(
     };
     let (mut known, is_confirmed) = client.load_metadata(&query).await?;
     let mut rejected = BTreeMap::new();
-    let creates = client.session.config().kafka.auto_create_topics;
+    let creates =
+        client.session.config().kafka.auto_create_topics && !client.session.may_become_standby();
     let missing = known.unknown.iter();
     let missing = missing.filter(|entry| !known.denied.contains(entry));
     let missing: Vec<TopicRef> = missing.cloned().collect();

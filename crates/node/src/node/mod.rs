@@ -148,9 +148,15 @@ impl Node {
         use timberline_state::metadata::role::{self, Mode};
         let table = self.metadata.table();
         match self.topology.mode() {
-            Mode::Primary if table.role().peer.is_none() && !table.has_user_topics() => Some(
-                "the cluster has no topics and no standby, so it may become a standby".to_owned(),
-            ),
+            Mode::Primary
+                if table.role().revision == 0
+                    || table.role().peer.is_none() && !table.has_user_topics() =>
+            {
+                Some(
+                    "the cluster has not registered a standby, and may be meant to become one"
+                        .to_owned(),
+                )
+            }
             // The other cluster cannot have taken over yet.
             Mode::Primary | Mode::Preparing(_) | Mode::Frozen { .. } => {
                 (!self.topology.is_role_certain()).then(|| role::UNCONFIRMED.to_owned())

@@ -338,6 +338,15 @@ impl Session {
         }
     }
 
+    /// Whether the cluster is configured for a pair, and could still become the standby. At the addresses of a lost
+    /// region, it must not create topics for that region's clients.
+    pub fn may_become_standby(&self) -> bool {
+        let table = self.node.metadata.table();
+        !self.config().other_store.url.is_empty()
+            && table.role().revision == 0
+            && !table.has_user_topics()
+    }
+
     /// Whether a switchover has stopped the writes.
     pub fn is_switching_over(&self) -> bool {
         self.node.topology.mode().is_paused()

@@ -163,7 +163,7 @@ async fn a_switchover_delivers_each_delayed_record_once() {
     for number in 0..2000 {
         let record = ProducerRecord::value("later", number.to_string())
             .with_header_value(DELIVER_AT_HEADER, (start_ms + 10 * number).to_string());
-        producer.send(record).await.unwrap();
+        drop(producer.send(record).await.unwrap());
     }
     producer.close().await.unwrap();
     sleep(Duration::from_secs(2)).await;
@@ -175,9 +175,9 @@ async fn a_switchover_delivers_each_delayed_record_once() {
 }
 
 #[apply(scenario!)]
-async fn an_empty_cluster_is_not_offered_to_load_balancers() {
+async fn an_unpaired_cluster_is_not_offered_to_load_balancers() {
     let cluster = Cluster::start(1).await;
     assert!(!is_primary(&cluster).await);
     cluster.topic("t", 1, 1).await;
-    assert!(is_primary(&cluster).await);
+    assert!(!is_primary(&cluster).await);
 }
