@@ -235,10 +235,10 @@ async fn commit(backup: &Backup, next: pb::ClusterRole) -> Result<(), ApiError> 
 async fn prepare_promotion(
     backup: &Backup,
     role: &pb::ClusterRole,
-    (point, is_switchover): (PointId, bool),
+    (primary, point): (Archive, PointId),
+    is_switchover: bool,
     with_users: bool,
 ) -> Result<Promotion, ApiError> {
-    let primary = archive_of(backup, &role.peer.clone().unwrap_or_default())?;
     let users = Users {
         are_restored: with_users,
         super_users: &backup.standby.super_users,

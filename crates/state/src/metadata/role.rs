@@ -362,7 +362,8 @@ pub fn replaced(role: &ClusterRole, me: &str, peer: &ClusterRole) -> Option<Clus
         Mode::Frozen { last_point, .. } => last_point,
         Mode::Offered(offer) | Mode::Withdrawn(offer) => Some(offer.last_point),
     };
-    let is_complete = last_point.is_some_and(|last| last.number <= point.number);
+    let is_complete =
+        last_point.is_some_and(|last| last.number <= point.number && last.time_ms <= point.time_ms);
     Some(ClusterRole {
         peer: role.peer.clone().map(|known| pb::RolePeer {
             first_point: peer.first_point,

@@ -26,7 +26,7 @@ use crate::replication::replicas::LocalReplicas;
 
 /// A replaced primary that is cut off keeps issuing producer IDs, which follow the time. Its
 /// successor stays this far ahead, so that it recognizes and fences them.
-const PROMOTION_LEAD_MS: i64 = 30 * 86_400_000;
+pub(super) const PROMOTION_LEAD_MS: i64 = 30 * 86_400_000;
 
 /// Everything that a restore needs from the store.
 pub(super) struct Loaded {

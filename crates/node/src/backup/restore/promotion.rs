@@ -2,6 +2,7 @@
 
 use timberline_proto::error::ApiError;
 use timberline_proto::{internal as pb, v1};
+use timberline_state::metadata::plan::TERM_STRIDE;
 use timberline_state::metadata::role;
 use timberline_state::metadata::table::id_bytes;
 use timberline_state::topic::delivery;
@@ -13,6 +14,7 @@ use super::kind::{Kind, Restore};
 use super::source::Source;
 use super::{command, plan};
 use crate::backup::point_ref;
+use crate::replication::metadata::frontend::PRODUCER_IDS_PER_MS;
 use crate::replication::replicas::LocalReplicas;
 
 /// No partition is assumed to have got more records than this in a millisecond.
@@ -44,6 +46,30 @@ pub(super) fn continue_topics(topics: &mut [pb::CreateTopic], is_switchover: boo
     }
 }
 
+/// Adapts the restore of one of this cluster's own points. The lost primary has continued from that point
+/// too, so its terms, offsets and producer IDs must be skipped as well.
+fn pass_lost_primary(restore: &mut pb::RestoreTopics) {
+    const LEAD: i64 = command::PROMOTION_LEAD_MS * PRODUCER_IDS_PER_MS;
+    const SKIPPED: i64 = (ISOLATION_MS * RECORDS_PER_MS_MAX / OFFSET_STEP + 2) * OFFSET_STEP;
+    if let Some(from) = &mut restore.cluster {
+        from.fenced_below += LEAD;
+        from.producer_id_offset += LEAD;
+    }
+    for topic in restore
+        .topics
+        .iter_mut()
+        .flat_map(|topic| &mut topic.restore)
+    {
+        if let Some(origin) = topic.origins.first_mut() {
+            origin.below_term += TERM_STRIDE;
+        }
+        let partitions = topic.partitions.iter_mut();
+        for partition in partitions.filter(|partition| partition.skipped > 0) {
+            partition.skipped += SKIPPED;
+        }
+    }
+}
+
 /// A promotion that has been read from the store.
 pub(in crate::backup) struct Promotion {
     /// What it will do.
@@ -62,7 +88,7 @@ pub(in crate::backup) struct Users<'a> {
 }
 
 impl Promotion {
-    /// Reads a point of the primary.
+    /// Reads a point of the primary, or the own point from which the primary has continued.
     ///
     /// # Errors
     /// `RESTORE_REJECTED`, or the errors of creating topics.
@@ -90,9 +116,15 @@ impl Promotion {
         let loaded = plan::load(replicas, request.kind, chosen, &mut notes).await?;
         let mut built = command::build(replicas, &request, &loaded, notes).await?;
         let mut restore = built.command.take().unwrap_or_default();
+        let (peer, mut at) = (standby.peer.clone().unwrap_or_default(), point_ref(point));
+        if peer.cluster_id != primary.cluster() {
+            pass_lost_primary(&mut restore);
+            // The primary stops only for a number of its current history.
+            (at.number, at.nonce) = (peer.first_point, 0);
+        }
         {
             let table = replicas.metadata.table();
-            restore.role = Some(role::promoted(&table, primary.cluster(), point_ref(point)));
+            restore.role = Some(role::promoted(&table, &peer.cluster_id, at));
             let is_kept = |name: &&String| !users.are_restored || users.super_users.contains(name);
             let own = table
                 .access()

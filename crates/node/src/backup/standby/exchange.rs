@@ -107,7 +107,9 @@ async fn act(backup: &Backup, role: &pb::ClusterRole) -> Result<(), ApiError> {
         (Step::Change(next), _) => commit(backup, *next).await,
         (Step::Promote(first), Some(verified)) if verified.id.number >= first => {
             let promoted = async {
-                let promotion = prepare_promotion(backup, role, (verified.id, true), true).await?;
+                let primary = archive_of(backup, &role.peer.clone().unwrap_or_default())?;
+                let promotion =
+                    prepare_promotion(backup, role, (primary, verified.id), true, true).await?;
                 promotion.commit(&backup.replicas).await
             };
             match promoted.await {

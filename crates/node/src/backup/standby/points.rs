@@ -6,12 +6,12 @@ use futures::future::join_all;
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 use timberline_state::metadata::role::{self, Mode};
-use timberline_tier::backup::{Follower, PointId};
+use timberline_tier::backup::{Archive, Follower, PointId};
 use tokio::time::Instant;
 
 use super::{Known, Search, Verified, Work, archive_of, cluster_id, commit, is_switching};
 use crate::backup::cuts::failed;
-use crate::backup::{Backup, Options, history, take};
+use crate::backup::{Backup, Options, history, point_id, take};
 use crate::base::api_errors::from_tier;
 use crate::cluster::controller::Controller;
 use crate::peer::calls;
@@ -30,7 +30,18 @@ pub(super) async fn round(controller: &Controller, backup: &Backup, role: &pb::C
     } else {
         ("", Ok(()))
     };
-    let error = (result.err()).map(|error| format!("cannot {what}: {}", error.message));
+    let published = backup.standby.known(role).published.clone();
+    let replaced = published
+        .and_then(|at| at.role)
+        .unwrap_or_default()
+        .promoted_from;
+    let hint = match replaced.is_empty() || replaced == cluster_id(backup) {
+        true => String::new(),
+        false => format!(
+            "; they need the store of cluster {replaced} until `timberline backup status --wait` has returned on the primary"
+        ),
+    };
+    let error = (result.err()).map(|error| format!("cannot {what}: {}{hint}", error.message));
     backup.standby.record(role, Work::Points, error);
 }
 
@@ -153,7 +164,7 @@ async fn search_again(backup: &Backup, role: &pb::ClusterRole) -> Result<Search,
     })
 }
 
-/// The point from which a failover continues, with the primary's interval and what a later point lacks.
+/// The point from which a failover continues, with its archive, the primary's interval, and notes on the choice.
 ///
 /// # Errors
 /// `NO_RESTORE_POINT`, or the store's error.
@@ -161,7 +172,7 @@ pub(super) async fn choose(
     backup: &Backup,
     role: &pb::ClusterRole,
     number: Option<u64>,
-) -> Result<(PointId, i64, Option<String>), ApiError> {
+) -> Result<((Archive, PointId), i64, Vec<String>), ApiError> {
     let peer = role.peer.clone().unwrap_or_default();
     let numbers = number.unwrap_or(0).max(peer.first_point)..=number.unwrap_or(u64::MAX);
     let (archive, delay_ms) = (
@@ -169,9 +180,27 @@ pub(super) async fn choose(
         backup.settings.replication_delay.0 as i64,
     );
     let found = Follower::find_surviving(&archive, numbers, delay_ms).await;
-    match found.map_err(|error| from_tier(&error))? {
-        (Some(point), lacking) => Ok((point.id, point.interval_ms as i64, lacking)),
-        (None, lacking) => {
+    let (found, lacking) = found.map_err(|error| from_tier(&error))?;
+    let mut notes = Vec::from_iter(lacking.iter().map(|what| format!("the later {what}")));
+    let table = backup.replicas.metadata.table();
+    let handover = role.replaced_at.filter(|at| {
+        let own = table.backup().point(at.number);
+        number.is_none()
+            && table.backup().is_handover(at.number)
+            && own.is_some_and(|own| own.nonce == at.nonce)
+    });
+    match (found, handover) {
+        (Some(point), _) => Ok(((archive, point.id), point.interval_ms as i64, notes)),
+        (None, Some(at)) => {
+            let own = backup
+                .replicas
+                .tier
+                .bucket()
+                .map_err(|error| from_tier(&error))?;
+            notes.push("no complete point of the primary has arrived, so this is the cluster's own point from which the primary has continued; nothing that the primary has acknowledged is kept".to_owned());
+            Ok(((Archive::own(&own), point_id(&at)), 0, notes))
+        }
+        (None, None) => {
             let which = number.map_or_else(String::new, |number| format!(" {number}"));
             let cause = lacking.map_or_else(String::new, |what| format!("; {what}"));
             let message = format!(

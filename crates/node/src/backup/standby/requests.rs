@@ -215,14 +215,12 @@ pub(crate) async fn fail_over(
         Box::pin(points::choose(backup, &role, request.number)),
         read
     );
-    let (point, interval_ms, lacking) = chosen?;
+    let (point, interval_ms, notes) = chosen?;
     let is_registered = status::is_registered(backup, &backup.standby.known(&role));
     let mut promotion =
-        prepare_promotion(backup, &role, (point, false), !request.without_users).await?;
+        prepare_promotion(backup, &role, point, false, !request.without_users).await?;
     let summary = &mut promotion.summary;
-    summary
-        .notes
-        .extend(lacking.map(|what| format!("the later {what}")));
+    summary.notes.extend(notes);
     if summary.age_ms < 2 * interval_ms {
         let note = "the primary may still be running; if it is, `timberline standby switchover` there loses nothing";
         summary.notes.push(note.to_owned());

@@ -157,10 +157,15 @@ impl Region {
 
     /// Removes the replica's segment objects, and counts them.
     pub(super) fn lose_segments(&self) -> usize {
+        self.lose_objects("seg")
+    }
+
+    /// Does the same for the objects with another extension.
+    pub(super) fn lose_objects(&self, lost: &str) -> usize {
         let arrivals = self.arrivals.borrow();
         let segments = arrivals
             .keys()
-            .filter(|path| path.extension().is_some_and(|extension| extension == "seg"));
+            .filter(|path| path.extension().is_some_and(|extension| extension == lost));
         segments
             .filter(|path| std::fs::remove_file(path).is_ok())
             .count()

@@ -142,3 +142,32 @@ async fn the_point_of_a_promotion_cannot_be_unpinned_while_it_is_read() {
     assert_eq!(report.unwrap().damage, []);
     assert!(first.read("t", 0).await == values);
 }
+
+#[apply(scenario!)]
+async fn a_failover_returns_to_the_handover_if_no_later_point_has_arrived() {
+    let [first, second] = start().await;
+    let mut kept = write_large(&first).await;
+    catch_up(&first, &second).await;
+    first.admin.switch_over(MINUTE).await.unwrap();
+    first.until_state(RoleState::Standby).await;
+    second.lag_ms.set(None);
+    second.lose_objects("point");
+    write(&second, "lost").await;
+    let plan = first.admin.fail_over(Failover::default()).await.unwrap();
+    assert!(plan.notes.concat().contains("own point"), "{plan:?}");
+    write(&first, "later").await;
+    kept.push("later".to_owned());
+    second.lag_ms.set(Some(0));
+    first.until_ready(RoleState::Primary).await;
+    assert!(
+        second
+            .until_ready(RoleState::Standby)
+            .await
+            .saved_point
+            .is_some()
+    );
+    // The handover expires meanwhile.
+    sleep(5 * MINUTE).await;
+    first.admin.switch_over(MINUTE).await.unwrap();
+    assert_eq!(second.read("t", 0).await, kept);
+}
