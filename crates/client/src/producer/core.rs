@@ -20,10 +20,10 @@
 //! 5. A batch that expires in the window fails with an unknown outcome, unless every attempt was
 //!    rejected. It may leave a sequence gap, so the slot is **broken**: no new batch is sent in
 //!    this epoch. Later batches in the window are still sent and resolved.
-//! 6. A permanently rejected batch (corrupt, or a single oversized record) also fails and breaks
-//!    its slot. An oversized batch of several records is split into halves that reuse its sequence
-//!    numbers, so later batches keep theirs and only oversized records fail. A possibly written
-//!    batch is never split.
+//! 6. A permanently rejected batch (corrupt, or a single oversized or invalid record) also fails and
+//!    breaks its slot. An oversized or invalid batch of several records is split into halves that reuse
+//!    its sequence numbers, so later batches keep theirs and only the records at fault fail. A possibly
+//!    written batch is never split.
 //! 7. If the first batch in the window gets a sequence error, the window is abandoned and the slot
 //!    is broken. Possibly written batches fail with an unknown outcome. The others return to the
 //!    pending queue and get new sequence numbers.
@@ -539,7 +539,11 @@ impl<B: Payload> Core<B> {
             Err(error) => error,
         };
         let sequence = self.config.idempotent && is_sequence_error(&error);
-        if error.reason == Some(Reason::RecordTooLarge) && slot.split_batch(at, &error) {
+        let blames_record = matches!(
+            error.reason,
+            Some(Reason::RecordTooLarge | Reason::InvalidArgument)
+        );
+        if blames_record && slot.split_batch(at, &error) {
             self.batches += 1;
             return Some(id);
         }
@@ -804,7 +808,7 @@ impl<B: Payload> Core<B> {
 }
 
 impl<B: Payload> Slot<B> {
-    /// Rule 6: splits an oversized batch if possible.
+    /// Rule 6: splits a rejected batch if possible.
     fn split_batch(&mut self, at: usize, error: &ApiError) -> bool {
         let in_flight = &mut self.window[at];
         if in_flight.possibly_written {

@@ -168,7 +168,7 @@ impl Payload for ClosedBatch {
         let (first, second) = self.part.halves()?;
         let halves = halves(batch, first.records as usize);
         let (first_half, second_half) = halves
-            .inspect_err(|error| tracing::warn!(%error, "cannot split an oversized batch"))
+            .inspect_err(|error| tracing::warn!(%error, "cannot split a rejected batch"))
             .ok()?;
         // Divide the reserved buffer bytes proportionally between the halves; only the total has to
         // be exact.
