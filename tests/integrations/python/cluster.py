@@ -3,14 +3,17 @@
 import base64
 import os
 import pathlib
+import sys
 import time
 
 import grpc
-from timberline.v1 import common_pb2, metadata_pb2, metadata_pb2_grpc
+from timberline.v1 import common_pb2, consumer_pb2, consumer_pb2_grpc, metadata_pb2, metadata_pb2_grpc
 
 
 # The rest is final, or needs a wait that the error names: docs/reference/errors.md.
 RETRIABLE = [grpc.StatusCode.UNAVAILABLE.value[0], grpc.StatusCode.DEADLINE_EXCEEDED.value[0]]
+# By default, gRPC refuses responses above 4 MiB, and so any larger record.
+OPTIONS = [("grpc.max_receive_message_length", 128 << 20)]
 
 
 class Refused(SystemExit):
@@ -31,7 +34,7 @@ def connect(address):
     """By TLS and with a login, where the environment names them as it does for `timberline`."""
     ca = os.environ.get("TIMBERLINE_TLS_CA")
     if not ca:
-        return grpc.insecure_channel(address)
+        return grpc.insecure_channel(address, OPTIONS)
     credentials = grpc.ssl_channel_credentials(pathlib.Path(ca).read_bytes())
     user = os.environ.get("TIMBERLINE_USER")
     if user:
@@ -39,7 +42,7 @@ def connect(address):
         login = [("authorization", "Basic " + base64.b64encode(pair).decode())]
         with_each_call = grpc.metadata_call_credentials(lambda _, done: done(login, None))
         credentials = grpc.composite_channel_credentials(credentials, with_each_call)
-    return grpc.secure_channel(address, credentials)
+    return grpc.secure_channel(address, credentials, OPTIONS)
 
 
 class Cluster:
@@ -62,6 +65,25 @@ class Cluster:
         """Asks the leader of a partition, which is another one when a broker goes."""
         forget = lambda: self.leaders.pop((topic, partition), None)
         return self.again(ask, lambda: self.leader_address(topic, partition), forget)
+
+    def fetch(self, topic: str, partition: int, offset: int, max_records: int = 0) -> consumer_pb2.FetchOnceResponse:
+        """Reads from an offset, or from the first remaining record if that one was deleted."""
+        service = consumer_pb2_grpc.ConsumerServiceStub
+        while True:
+            request = consumer_pb2.FetchOnceRequest(topic=named(topic), partition=partition, offset=offset, max_records=max_records)
+            try:
+                return self.leader(topic, partition, lambda channel: service(channel).FetchOnce(request, timeout=30))
+            except grpc.RpcError as error:
+                if error.code() != grpc.StatusCode.OUT_OF_RANGE:
+                    raise
+                item = consumer_pb2.ListOffsetsItem(topic=named(topic), partition=partition, earliest=True)
+                earliest = consumer_pb2.ListOffsetsRequest(items=[item])
+                start = self.any(lambda channel: accepted(service(channel).ListOffsets(earliest, timeout=5).results[0])).offset
+                # An offset beyond the end needs an operator's decision.
+                if start <= offset:
+                    raise
+                print(f"offsets {offset} to {start - 1} of {topic}/{partition} were deleted", file=sys.stderr)
+                offset = start
 
     def leader_address(self, topic, partition):
         if (topic, partition) not in self.leaders:

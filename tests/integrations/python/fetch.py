@@ -6,7 +6,7 @@ The group must have no members: whoever reads by hand shares nothing.
 import sys
 
 import grpc
-from timberline.v1 import consumer_pb2, consumer_pb2_grpc, group_pb2, group_pb2_grpc
+from timberline.v1 import group_pb2, group_pb2_grpc
 
 from cluster import Cluster, accepted, named
 
@@ -15,9 +15,7 @@ def main(bootstrap, topic, partition, group):
     cluster = Cluster(bootstrap)
     offset = committed(cluster, topic, partition, group)
     while True:
-        request = consumer_pb2.FetchOnceRequest(topic=named(topic), partition=partition, offset=offset)
-        fetch = lambda channel: consumer_pb2_grpc.ConsumerServiceStub(channel).FetchOnce(request, timeout=5)
-        fetched = cluster.leader(topic, partition, fetch)
+        fetched = cluster.fetch(topic, partition, offset)
         for record in fetched.records:
             print(record.value.decode(), flush=True)
         offset = fetched.next_offset
@@ -40,7 +38,7 @@ def committed(cluster, topic, partition, group):
         if error.code() == grpc.StatusCode.NOT_FOUND:
             return 0
         raise
-    # Without an offset nothing is committed here. Then 0, as far as nothing was deleted.
+    # Without an offset nothing is committed here. `fetch` moves from 0 to the first record.
     return found.offset
 
 

@@ -10,7 +10,7 @@ import threading
 import time
 
 import grpc
-from timberline.v1 import common_pb2, consumer_pb2, consumer_pb2_grpc, group_pb2, group_pb2_grpc
+from timberline.v1 import common_pb2, group_pb2, group_pb2_grpc
 
 from cluster import Cluster, Refused, accepted
 
@@ -82,7 +82,7 @@ class Member:
             # The coordinator moves, or the stream broke. What is held is read on.
             self.must_be_retriable(message)
             return self.join()
-        # A start without an offset: nothing is committed; 0 then, as far as nothing was deleted.
+        # A start without an offset: nothing is committed; `fetch` moves from 0 to the first record.
         starts = {(one.topic_id, one.partition): one.offset for one in message.assignment.starts}
         wanted = [(each.topic_id, number) for each in message.assignment.partitions for number in each.partitions]
         # What was read is committed already, so what goes to others can go at once.
@@ -114,15 +114,11 @@ def main(bootstrap, topic, group, count):
     while count > 0:
         member.follow(wait=0.1)
         for (topic_id, partition), offset in list(member.held.items()):
-            request = consumer_pb2.FetchOnceRequest(
-                topic=common_pb2.TopicRef(id=topic_id), partition=partition, offset=offset, max_records=count
-            )
-            fetch = lambda channel: consumer_pb2_grpc.ConsumerServiceStub(channel).FetchOnce(request, timeout=5)
-            fetched = cluster.leader(topic, partition, fetch)
+            fetched = cluster.fetch(topic, partition, offset, max_records=count)
             for record in fetched.records:
                 print(record.value.decode(), flush=True)
             count -= len(fetched.records)
-            if fetched.records:
+            if fetched.next_offset > offset:
                 member.commit(topic_id, partition, fetched.next_offset)
             if count == 0:
                 break
