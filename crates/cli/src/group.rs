@@ -49,6 +49,7 @@ enum GroupCommand {
     Lag(lag::LagArgs),
     Explain(explain::ExplainArgs),
     Seek(offsets::SeekArgs),
+    Redrive(crate::redrive::GroupRedrive),
     Delete(offsets::DeleteArgs),
     Repair(repair::RepairArgs),
 }
@@ -82,6 +83,7 @@ pub(crate) async fn run(args: GroupArgs) -> Result<(), Failure> {
     match args.command {
         GroupCommand::List(args) => list(args).await,
         GroupCommand::Describe(args) => describe(args).await,
+        GroupCommand::Redrive(args) => crate::redrive::group(args).await,
         GroupCommand::Lag(args) => lag::lag(args).await,
         GroupCommand::Explain(args) => explain::explain(args).await,
         GroupCommand::Seek(args) => offsets::seek(args).await,

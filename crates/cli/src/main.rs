@@ -46,6 +46,7 @@ mod profile;
 mod progress;
 mod queue;
 mod quota;
+mod redrive;
 mod rollout;
 mod runbook;
 mod runtime;

@@ -153,6 +153,14 @@ pub(crate) fn warn(message: &str) {
     let _ = writeln!(std::io::stderr(), "warning: {}", printable(message));
 }
 
+/// A key as text. Bytes that are not UTF-8 are escaped.
+pub(crate) fn key_text(key: &[u8]) -> String {
+    let chunks = key.utf8_chunks();
+    chunks
+        .map(|chunk| format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii()))
+        .collect()
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

@@ -1,13 +1,12 @@
 //! `timberline queue`: job queues with retries and dead letters.
 //!
 //! `settings` creates and configures queues, `show` lists and describes them, and `work` runs a
-//! worker with the help of `command` and `idle`. `records` handles single records, and `redrive` dead
-//! letters. This module resets and deletes queues.
+//! worker with the help of `command` and `idle`. `records` handles single records.
+//! This module resets and deletes queues.
 
 mod command;
 mod idle;
 mod records;
-mod redrive;
 mod settings;
 mod show;
 mod work;
@@ -61,7 +60,7 @@ enum QueueCommand {
     Records(records::ListArgs),
     Retry(records::RetryArgs),
     Discard(records::DiscardArgs),
-    Redrive(redrive::RedriveArgs),
+    Redrive(crate::redrive::QueueRedrive),
     Reset(ResetArgs),
     Delete(DeleteArgs),
 }
@@ -127,7 +126,7 @@ pub(crate) async fn run(args: QueueArgs) -> Result<(), Failure> {
         QueueCommand::Records(args) => records::list(args).await,
         QueueCommand::Retry(args) => records::retry(args).await,
         QueueCommand::Discard(args) => records::discard(args).await,
-        QueueCommand::Redrive(args) => redrive::redrive(args).await,
+        QueueCommand::Redrive(args) => crate::redrive::queue(args, failure).await,
         QueueCommand::Reset(args) => reset(args).await,
         QueueCommand::Delete(args) => delete(args).await,
     }

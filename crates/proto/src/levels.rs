@@ -66,3 +66,6 @@ pub const TOPIC_DEFAULTS_LEVEL: u32 = 22;
 /// The level from which a switchover is prepared, a promotion keeps the topics' IDs, and a former
 /// primary keeps the point of the promotion for as long as it is needed.
 pub const HANDOVER_LEVEL: u32 = 22;
+
+/// The level from which the dead letters of consumer groups can be redriven.
+pub const GROUP_REDRIVE_LEVEL: u32 = 22;

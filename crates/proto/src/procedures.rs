@@ -142,3 +142,9 @@ fn dead_letter_topic(settings: &[v1::ConfigEntry]) -> Option<&str> {
         .find(|entry| entry.key == DEAD_LETTER_TOPIC)?;
     Some(entry.value.as_str()).filter(|name| !name.is_empty())
 }
+
+/// The error of a redrive for a consumer group whose dead-letter topic is unknown.
+pub fn no_dead_letter_topic_of_group() -> ApiError {
+    let message = "no member of the group has named a dead-letter topic that you may describe; members do that when they start, from feature level 22";
+    ApiError::new(crate::error::Reason::InvalidConfig, message)
+}

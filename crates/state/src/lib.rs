@@ -5,6 +5,7 @@
 //! - [`groups`]: consumer group members, assignments and committed offsets.
 //! - [`transactions`]: open transactions and their outcomes.
 //! - [`queues`]: share groups, their settings and the delivery state of their records.
+//! - [`redriven`]: the progress of redrives, for queues and groups. `offsets`: maps of offset ranges.
 //! - [`delays`]: which delayed records are due, and which are delivered.
 //! - [`access`]: users and permissions.
 //! - [`machine`]: the interface for state machines stored in a partition's log.
@@ -27,7 +28,9 @@ pub mod groups;
 pub mod machine;
 pub mod metadata;
 mod nearest;
+mod offsets;
 pub mod queues;
+pub mod redriven;
 pub mod topic;
 pub mod transactions;
 

@@ -202,6 +202,8 @@ pub(super) struct GroupPage {
     /// The group's recent changes, newest first.
     changes: Vec<GroupChange>,
     explanation: Value,
+    dead_letter_topic: String,
+    reopened: i32,
     may_reset: bool,
     /// The group's topics that the visitor may read, which a reset requires.
     readable_topics: BTreeSet<String>,
@@ -364,6 +366,8 @@ pub(super) async fn details(
         .get(id)
         .filter(|sampled| !has_hidden_topics(cluster, sampled));
     Ok(GroupPage {
+        dead_letter_topic: group.dead_letter_topic,
+        reopened: group.reopened_records,
         may_reset,
         readable_topics,
         explanation,

@@ -194,6 +194,7 @@ service! {
     list_groups(ListGroupsRequest) -> ListGroupsResponse;
     describe_group(DescribeGroupRequest) -> DescribeGroupResponse;
     explain_group(ExplainGroupRequest) -> ExplainGroupResponse;
+    report_handlers(ReportHandlersRequest) -> ReportHandlersResponse;
     delete_group(DeleteGroupRequest) -> DeleteGroupResponse;
     delete_offsets(DeleteOffsetsRequest) -> DeleteOffsetsResponse;
     repair_group(RepairGroupRequest) -> RepairGroupResponse;

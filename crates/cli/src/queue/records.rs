@@ -16,7 +16,7 @@ use crate::complete::{queues, topics};
 use crate::confirm::confirm_for;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, print, printable};
+use crate::output::{columns, key_text, print, printable};
 use crate::values::{count, show_duration};
 
 /// The number of records that `retry --all` lists at a time.
@@ -149,14 +149,6 @@ impl Scope {
         })?;
         Ok(partition)
     }
-}
-
-/// A key as text. Bytes that are not UTF-8 are escaped.
-pub(super) fn key_text(key: &[u8]) -> String {
-    let chunks = key.utf8_chunks();
-    chunks
-        .map(|chunk| format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii()))
-        .collect()
 }
 
 fn record_value((at, record): &(&QueuePartition, UnfinishedRecord)) -> Value {

@@ -1,4 +1,4 @@
-//! [`Admin`] methods that return dead letters to their queue.
+//! [`Admin`] methods that return dead letters to their queue or consumer group.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -213,35 +213,65 @@ impl Admin {
                 )
                 .into());
             };
-            let (mut total, mut due) = (Redrive::default(), Instant::now());
             // The default topic is created for the first dead letter.
             if topic.source == ConfigSource::Default
                 && self.describe_queue(group).await?.awaiting_redrive == Some(0)
             {
-                return Ok(total);
+                return Ok(Redrive::default());
             }
-            for partition in &self.client.fetch_topic(&topic.value).await?.info.partitions {
-                let mut request = options.request(group, partition.partition);
-                while let size @ 1.. = options.page_size(total.handled()) {
-                    sleep_until(due).await;
-                    request.max_records = size as i32;
-                    let began = Instant::now();
-                    let page = self.redrive_page(options, &request).await?;
-                    if let Some(rate) = options.rate {
-                        let returned = (page.reopened + page.republished) as u32;
-                        due = began + Duration::from_secs(1) * returned / rate.get();
-                    }
-                    request.from_offset = page.next_offset;
-                    request.redrive.get_or_insert_default().end_offset = Some(page.end_offset);
-                    let is_last = !page.stopped.is_empty() || page.next_offset >= page.end_offset;
-                    total.add(page);
-                    if is_last {
-                        break;
-                    }
+            self.redrive_from(&topic.value, group, options).await
+        })
+    }
+
+    /// Lists the dead letters that [`Client::process`](crate::Client::process) has written for a group, or returns
+    /// them to it. Its members handle the originals again, now or when they next run; other groups do not.
+    ///
+    /// Cancel-safe: the next redrive continues, and repeats no record that it has not republished.
+    ///
+    /// # Errors
+    /// `INVALID_CONFIG` if no member has named a dead-letter topic, `UNKNOWN_GROUP`, `PERMISSION_DENIED`;
+    /// `GROUP_FULL` or `OVERLOADED` if the members must catch up first.
+    pub fn redrive_group<'a>(
+        &'a self,
+        group: &'a str,
+        options: &'a RedriveOptions,
+    ) -> BoxFuture<'a, Result<Redrive>> {
+        Box::pin(async move {
+            let topic = self.describe_group(group, false).await?.dead_letter_topic;
+            let topic =
+                topic.ok_or_else(timberline_proto::procedures::no_dead_letter_topic_of_group)?;
+            self.redrive_from(&topic, group, options).await
+        })
+    }
+
+    async fn redrive_from(
+        &self,
+        topic: &str,
+        group: &str,
+        options: &RedriveOptions,
+    ) -> Result<Redrive> {
+        let (mut total, mut due) = (Redrive::default(), Instant::now());
+        for partition in &self.client.fetch_topic(topic).await?.info.partitions {
+            let mut request = options.request(group, partition.partition);
+            while let size @ 1.. = options.page_size(total.handled()) {
+                sleep_until(due).await;
+                request.max_records = size as i32;
+                let began = Instant::now();
+                let page = self.redrive_page(options, &request).await?;
+                if let Some(rate) = options.rate {
+                    let returned = (page.reopened + page.republished) as u32;
+                    due = began + Duration::from_secs(1) * returned / rate.get();
+                }
+                request.from_offset = page.next_offset;
+                request.redrive.get_or_insert_default().end_offset = Some(page.end_offset);
+                let is_last = !page.stopped.is_empty() || page.next_offset >= page.end_offset;
+                total.add(page);
+                if is_last {
+                    break;
                 }
             }
-            Ok(total)
-        })
+        }
+        Ok(total)
     }
 
     async fn redrive_page(

@@ -216,6 +216,35 @@ impl Evidence {
         )
     }
 
+    fn handlers_waiting(&self, partitions: Partitions<'_>) -> Option<GroupFinding> {
+        let waits =
+            (self.members.iter()).filter_map(|member| Some((member, member.wait.as_ref()?)));
+        let (longest, wait) = waits.clone().max_by_key(|(_, wait)| wait.duration_ms)?;
+        let failures = waits
+            .filter(|(_, wait)| !wait.topic.is_empty())
+            .map(|(member, wait)| {
+                format!(
+                    "Member {} last failed at offset {} of {}/{}: {:?}.",
+                    member.id, wait.offset, wait.topic, wait.partition, wait.error
+                )
+            });
+        let summary = format!(
+            "The handlers of client {:?} have failed for {} without a success, so it waits for their dependency.",
+            longest.client_id,
+            span(millis(wait.duration_ms))
+        );
+        Some(finding(
+            "handlers_waiting",
+            summary,
+            failures
+                .take(LINES_MAX)
+                .chain(lines(partitions, lag))
+                .collect(),
+            "Restore what the handlers depend on. The group then continues in order, so do not move its offsets. If the record itself is at fault, let the handler return a permanent error for it.",
+            command("group lag", &self.group, " --watch"),
+        ))
+    }
+
     fn stalled_member(&self, member: usize, partitions: Partitions<'_>) -> GroupFinding {
         let (is_silent, member, first) =
             (self.is_silent(member), &self.members[member], partitions[0]);
@@ -323,6 +352,7 @@ impl Evidence {
             Cause::Unknown => return None,
             Cause::AccessDenied => self.access_denied()?,
             Cause::OpenTransaction(producer) => self.open_transaction(producer, partitions),
+            Cause::HandlersWaiting => self.handlers_waiting(partitions)?,
             Cause::CrashLoop => self.crash_loop(partitions),
             Cause::PollTimeout => self.poll_timeout(partitions),
             Cause::DuplicateInstance => self.duplicate_instance()?,

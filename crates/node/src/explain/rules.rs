@@ -28,6 +28,7 @@ pub(super) enum Cause {
     /// With the producer ID.
     OpenTransaction(i64),
     PendingOffsets,
+    HandlersWaiting,
     PollTimeout,
     CrashLoop,
     Rebalances,
@@ -84,6 +85,7 @@ const PARTITION_RULES: &[PartitionRule] = &[
     // An open transaction is reported in addition to these causes.
     (Fine, |case| case.partition.position.unread == 0 || case.is_at_transaction()),
     // These need not have caused a delay yet.
+    (Is(HandlersWaiting), |case| case.partition.owner.is_some_and(|owner| case.group.members[owner].wait.is_some())),
     (Restarts, |case| case.group.cause_of_restarts(case.partition).is_some()),
     (Is(Quota), |case| case.is_throttled()),
     (Is(Unknown), |case| !case.group.lags(case.partition) && case.is_age_uncertain()),
@@ -108,6 +110,9 @@ pub(super) const GROUP_RULES: &[GroupRule] = &[
     (AccessDenied, |group| group.denials().next().is_some()),
     (DuplicateInstance, |group| !group.duplicates().is_empty()),
     (RejectedJoin, |group| !group.rejected_joins().is_empty()),
+    (HandlersWaiting, |group| {
+        group.members.iter().any(|member| member.wait.is_some())
+    }),
     (Rebalances, Evidence::rebalances_repeatedly),
 ];
 

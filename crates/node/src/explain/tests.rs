@@ -21,6 +21,7 @@ fn group(stalled: u64) -> Evidence {
     let mut evidence = Evidence::new("g", seconds(12), Instant::now() + seconds(10_000));
     evidence.phase = GroupPhase::Stable;
     evidence.members.push(MemberView {
+        wait: None,
         id: "owner".into(),
         instance: None,
         client_id: "app".into(),

@@ -14,7 +14,7 @@ use timberline_proto::v1::{DescribeQueueResponse, QueuePartition};
 use timberline_runtime::sync::Mutex;
 use timberline_state::metadata::table::topic_id;
 use timberline_state::queues::PARTITIONS;
-use timberline_state::queues::redriven::Redriven;
+use timberline_state::redriven::Redriven;
 use timberline_state::topic::dead_letters;
 
 use super::coordinators::command;

@@ -3889,6 +3889,36 @@ pub struct MarkNativeQueue {
     #[prost(bool, tag = "2")]
     pub is_native: bool,
 }
+/// A change of a consumer group's redrives, as the groups log stores it. Empty fields change nothing.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupRedriveChange {
+    #[prost(string, tag = "1")]
+    pub dead_letter_topic: ::prost::alloc::string::String,
+    /// Each replaces the position of its partition of a dead-letter topic.
+    #[prost(message, repeated, tag = "2")]
+    pub redriven: ::prost::alloc::vec::Vec<super::super::v1::RedrivePosition>,
+    #[prost(message, repeated, tag = "3")]
+    pub reopened: ::prost::alloc::vec::Vec<super::super::v1::ReopenedRecord>,
+    /// These are no longer reopened.
+    #[prost(message, repeated, tag = "4")]
+    pub closed: ::prost::alloc::vec::Vec<super::super::v1::ReopenedRecord>,
+}
+/// A step of a redrive, for a consumer group's coordinator. Without one, it only reads the state.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupRedriveRequest {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub lease: ::core::option::Option<RedriveLease>,
+    /// Made only if the lease is granted.
+    #[prost(message, optional, tag = "3")]
+    pub change: ::core::option::Option<GroupRedriveChange>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupRedriveResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub redriven: ::prost::alloc::vec::Vec<super::super::v1::RedrivePosition>,
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum DeliveryState {

@@ -6385,6 +6385,12 @@ pub struct DescribeGroupResponse {
     /// `partitions` omits topics that the caller may not describe.
     #[prost(bool, tag = "9")]
     pub has_hidden_topics: bool,
+    /// The topic to which the members write dead letters. Empty if none has named one.
+    #[prost(string, tag = "10")]
+    pub dead_letter_topic: ::prost::alloc::string::String,
+    /// Redriven records that the members have not finished yet.
+    #[prost(int32, tag = "11")]
+    pub reopened_records: i32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupMember {
@@ -6556,6 +6562,65 @@ pub struct AffectedPartition {
     /// The first record that the group has not committed, if known.
     #[prost(int64, optional, tag = "3")]
     pub offset: ::core::option::Option<i64>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportHandlersRequest {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub member_id: ::prost::alloc::string::String,
+    /// Requires the permission to write to it. Empty leaves the group's topic unchanged. Below feature
+    /// level 22, it is not stored.
+    #[prost(string, tag = "3")]
+    pub dead_letter_topic: ::prost::alloc::string::String,
+    /// Set while the member waits for a dependency of its handlers. Expires after 10 s.
+    #[prost(message, optional, tag = "4")]
+    pub wait: ::core::option::Option<HandlerWait>,
+    /// Records that were handled, or have a new dead letter.
+    #[prost(message, repeated, tag = "5")]
+    pub finished: ::prost::alloc::vec::Vec<ReopenedRecord>,
+    /// Records that are no longer in their topic. Their dead letters await a redrive again.
+    #[prost(message, repeated, tag = "6")]
+    pub missing: ::prost::alloc::vec::Vec<ReopenedRecord>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportHandlersResponse {
+    /// Up to 200 unfinished records of the member's partitions, in the order of their offsets.
+    #[prost(message, repeated, tag = "1")]
+    pub reopened: ::prost::alloc::vec::Vec<ReopenedRecord>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HandlerWait {
+    #[prost(int64, tag = "1")]
+    pub duration_ms: i64,
+    /// The latest failure, and its record.
+    #[prost(string, tag = "2")]
+    pub error: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub topic: ::prost::alloc::string::String,
+    #[prost(int32, tag = "4")]
+    pub partition: i32,
+    #[prost(int64, tag = "5")]
+    pub offset: i64,
+}
+/// A record that a redrive has returned to a consumer group, and the position of its dead letter.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReopenedRecord {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub topic_id: ::prost::bytes::Bytes,
+    #[prost(int32, tag = "2")]
+    pub partition: i32,
+    #[prost(int64, tag = "3")]
+    pub offset: i64,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub letter_topic_id: ::prost::bytes::Bytes,
+    #[prost(int32, tag = "5")]
+    pub letter_partition: i32,
+    #[prost(int64, tag = "6")]
+    pub letter_offset: i64,
+    /// Only in `ReportHandlersResponse`.
+    #[prost(string, tag = "7")]
+    pub topic: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -7034,6 +7099,33 @@ pub mod group_service_client {
             let untyped = req.map(crate::unary::Outgoing::new);
             crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
+        /// A member that runs handlers says whether they wait and where its dead letters go, and learns which
+        /// records a redrive has returned to its partitions. See `QueueService.RedriveSelection`.
+        pub async fn report_handlers(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportHandlersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportHandlersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.GroupService/ReportHandlers",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.GroupService", "ReportHandlers"));
+            let untyped = req.map(crate::unary::Outgoing::new);
+            crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
+        }
     }
 }
 /// Generated server implementations.
@@ -7138,6 +7230,15 @@ pub mod group_service_server {
             request: tonic::Request<super::RepairGroupRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RepairGroupResponse>,
+            tonic::Status,
+        >;
+        /// A member that runs handlers says whether they wait and where its dead letters go, and learns which
+        /// records a redrive has returned to its partitions. See `QueueService.RedriveSelection`.
+        async fn report_handlers(
+            &self,
+            request: tonic::Request<super::ReportHandlersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportHandlersResponse>,
             tonic::Status,
         >;
     }
@@ -7700,6 +7801,51 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RepairGroupSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Method::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.GroupService/ReportHandlers" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportHandlersSvc<T: GroupService>(pub Arc<T>);
+                    impl<
+                        T: GroupService,
+                    > tonic::server::UnaryService<super::ReportHandlersRequest>
+                    for ReportHandlersSvc<T> {
+                        type Response = super::ReportHandlersResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReportHandlersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as GroupService>::report_handlers(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportHandlersSvc(inner);
                         let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -14329,7 +14475,8 @@ pub mod queue_service_client {
             crate::unary::decode_response(self.inner.unary(untyped, path, codec).await?)
         }
         /// Like `RedriveQueue`, for the dead letters that match a filter. Later redrives omit those that it
-        /// returns. Requires feature level 11, unless it only validates.
+        /// returns. Requires feature level 11, unless it only validates. Both calls also accept a consumer
+        /// group whose members have named a dead-letter topic in `GroupService.ReportHandlers`.
         pub async fn redrive_selection(
             &mut self,
             request: impl tonic::IntoRequest<super::RedriveSelectionRequest>,
@@ -14524,7 +14671,8 @@ pub mod queue_service_server {
             tonic::Status,
         >;
         /// Like `RedriveQueue`, for the dead letters that match a filter. Later redrives omit those that it
-        /// returns. Requires feature level 11, unless it only validates.
+        /// returns. Requires feature level 11, unless it only validates. Both calls also accept a consumer
+        /// group whose members have named a dead-letter topic in `GroupService.ReportHandlers`.
         async fn redrive_selection(
             &self,
             request: tonic::Request<super::RedriveSelectionRequest>,

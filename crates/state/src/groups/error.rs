@@ -44,6 +44,8 @@ pub enum Error {
         timberline_text::shell::command("group repair", .0, "")
     )]
     Damaged(String),
+    #[error("another redrive of the group is in progress")]
+    Redriving,
     #[error("the group is rebalancing")]
     Rebalancing,
     #[error("invalid subscription pattern: {0}")]

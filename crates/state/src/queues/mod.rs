@@ -5,13 +5,11 @@
 //!
 //! - [`delivery`]: the state machine of a share partition, which runs at the partition's leader.
 //! - [`coordinator`]: the state machine that stores members and the leaders' delivery state.
-//! - [`settings`]: the group settings. [`bugs`]: injected bugs. `offsets`: maps of offset ranges.
+//! - [`settings`]: the group settings. [`bugs`]: injected bugs.
 
 pub mod bugs;
 pub mod coordinator;
 pub mod delivery;
-mod offsets;
-pub mod redriven;
 pub mod settings;
 
 /// The internal topic of the queue coordinators.

@@ -1,4 +1,4 @@
-//! Retries, discards and redrives a queue's records.
+//! Retries, discards and redrives a queue's records, and redrives those of a consumer group.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -163,6 +163,9 @@ pub(super) async fn alter(cluster: &Overview, form: Alter) -> Result<Report, Api
 #[serde(deny_unknown_fields)]
 pub(super) struct Redrive {
     queue: String,
+    /// Whether `queue` names a consumer group.
+    #[serde(default)]
+    is_group: bool,
     key: Option<String>,
     reason: Option<String>,
     missing: Option<Missing>,
@@ -180,6 +183,52 @@ enum Missing {
 }
 
 impl Redrive {
+    fn noun(&self) -> &'static str {
+        if self.is_group { "group" } else { "queue" }
+    }
+
+    /// Changes if the preview's offsets no longer apply.
+    async fn fingerprint(
+        &self,
+        cluster: &Overview,
+        dead_letter_topic: &str,
+    ) -> Result<Value, ApiError> {
+        match self.is_group {
+            true => Ok(find_topic(cluster, dead_letter_topic)?
+                .id
+                .to_string()
+                .into()),
+            false => fingerprint(cluster, &self.queue).await,
+        }
+    }
+
+    /// `None` if a queue's default topic does not exist yet.
+    async fn dead_letter_topic(&self, cluster: &Overview) -> Result<Option<String>, ApiError> {
+        let group_id = self.queue.clone();
+        if self.is_group {
+            let group = cluster
+                .call(v1::DescribeGroupRequest {
+                    group_id,
+                    no_lag: true,
+                })
+                .await?;
+            let topic = Some(group.dead_letter_topic).filter(|name| !name.is_empty());
+            return topic
+                .ok_or_else(timberline_proto::procedures::no_dead_letter_topic_of_group)
+                .map(Some);
+        }
+        let settings = cluster
+            .call(v1::DescribeQueueConfigRequest { group_id })
+            .await?
+            .entries;
+        let setting = (settings.into_iter())
+            .find(|entry| entry.key == DEAD_LETTER_TOPIC && !entry.value.is_empty());
+        let setting = setting.ok_or_else(no_dead_letter_topic)?;
+        let exists = setting.source() != v1::ConfigSource::Default
+            || cluster.table().topic_named(&setting.value).is_some();
+        Ok(exists.then_some(setting.value))
+    }
+
     fn page(
         &self,
         partition: i32,
@@ -213,7 +262,7 @@ impl Redrive {
     ) -> Result<Report, ApiError> {
         let (topic, began) = (find_topic(cluster, dead_letter_topic)?, Instant::now());
         let (mut report, mut ends) = (Report::default(), vec![0; topic.partitions.len()]);
-        let queue = fingerprint(cluster, &self.queue).await?;
+        let queue = self.fingerprint(cluster, dead_letter_topic).await?;
         let (mut matched, mut unknown_keys, mut missing) = (0, 0, 0);
         'partitions: for (partition, next) in (0..).zip(&mut ends) {
             let previewed = self.confirmed.as_ref();
@@ -265,12 +314,19 @@ impl Redrive {
         }
         report.summary = format!("{} will be redriven.", count(matched, "dead letter"));
         report.columns = &["record", "key", "reason"];
-        report.command = Command::new("queue redrive", &self.queue)
-            .option("key", &self.key)
-            .option("reason", &self.reason)
-            .flag("republish", self.missing == Some(Missing::Republish))
-            .flag("skip-missing", self.missing == Some(Missing::Skip))
-            .line();
+        report.command = Command::new(
+            if self.is_group {
+                "group redrive"
+            } else {
+                "queue redrive"
+            },
+            &self.queue,
+        )
+        .option("key", &self.key)
+        .option("reason", &self.reason)
+        .flag("republish", self.missing == Some(Missing::Republish))
+        .flag("skip-missing", self.missing == Some(Missing::Skip))
+        .line();
         report.confirmed = json!((matched + missing > 0).then_some((queue, ends, missing)));
         Ok(report)
     }
@@ -308,7 +364,11 @@ impl Redrive {
                 }
             }
         }
-        report.summary = format!("Returned {} to the queue.", count(returned, "record"));
+        report.summary = format!(
+            "Returned {} to the {}.",
+            count(returned, "record"),
+            self.noun()
+        );
         report
             .warnings
             .extend((skipped > 0).then(|| format!("Skipped {}.", count(skipped, "dead letter"))));
@@ -317,28 +377,17 @@ impl Redrive {
 }
 
 pub(super) async fn redrive(cluster: &Overview, form: Redrive) -> Result<Report, ApiError> {
-    let group_id = form.queue.clone();
-    let settings = cluster
-        .call(v1::DescribeQueueConfigRequest { group_id })
-        .await?
-        .entries;
-    let setting = settings
-        .iter()
-        .find(|entry| entry.key == DEAD_LETTER_TOPIC && !entry.value.is_empty());
-    let setting = setting.ok_or_else(no_dead_letter_topic)?;
-    if setting.source() == v1::ConfigSource::Default
-        && cluster.table().topic_named(&setting.value).is_none()
-    {
+    let Some(topic) = form.dead_letter_topic(cluster).await? else {
         return Ok(Report::of("The queue has no dead letters."));
-    }
+    };
     match &form.confirmed {
-        None => form.preview(cluster, &setting.value).await,
+        None => form.preview(cluster, &topic).await,
         Some((queue, ends, _)) => {
             if form.missing.is_some() {
-                let now = form.preview(cluster, &setting.value).await?;
+                let now = form.preview(cluster, &topic).await?;
                 check_unchanged(&json!(form.confirmed), &now.confirmed)?;
             }
-            check_unchanged(queue, &fingerprint(cluster, &form.queue).await?)?;
+            check_unchanged(queue, &form.fingerprint(cluster, &topic).await?)?;
             Ok(form.perform(cluster, ends).await)
         }
     }

@@ -76,11 +76,11 @@ export function alterJob(context, queue, { topic, partition, offset, state }, th
   ];
 }
 
-/** @type {(context: Context, queue: string, then: () => void) => Button} */
-export const redrive = (context, queue, then) => button(context, "Redrive", () => ({
+/** @type {(context: Context, queue: string, then: (() => void) | undefined, isGroup?: boolean) => Button} */
+export const redrive = (context, queue, then, isGroup = false) => button(context, "Redrive", () => ({
   name: "redrive",
   title: `Redrive the dead letters of ${queue}`,
-  given: { queue },
+  given: { queue, is_group: isGroup },
   fields: {
     key: text("Only this key"),
     reason: text("Only reasons that contain"),

@@ -1,6 +1,6 @@
 // Groups: how far behind, which member has what, and what changed.
 
-import { resetOffsets } from "./actions.js";
+import { redrive, resetOffsets } from "./actions.js";
 import { chart, spark } from "./chart.js";
 import { h } from "./dom.js";
 import { explanation, recordLink } from "./explain.js";
@@ -81,10 +81,13 @@ function partitions(data, context) {
 export function renderOne(data, context) {
   const uncommitted = data.partitions.filter((one) => one.committed === null && one.lag === null).length;
   return [
-    h("div", { class: "strip title" }, h("h1", null, data.id, state(data.state)), data.may_reset && resetOffsets(context, data.id, data.readable_topics)),
+    h("div", { class: "strip title" }, h("h1", null, data.id, state(data.state)), data.may_reset && resetOffsets(context, data.id, data.readable_topics),
+      data.may_reset && data.dead_letter_topic !== "" && redrive(context, data.id, undefined, true)),
     explanation(data, context),
     h("dl", { class: "facts" }, fact("lag", lag(data.lag, data.lag_ms)), fact("members", count(data.members.length)), fact("assignor", data.assignor || "–"), fact("epoch", count(data.epoch)),
-      fact("coordinator", brokerLink(data.coordinator, context))),
+      fact("coordinator", brokerLink(data.coordinator, context)),
+      data.dead_letter_topic !== "" && fact("dead letters", h("a", { href: context.href("topics", data.dead_letter_topic) }, data.dead_letter_topic)),
+      data.reopened > 0 && fact("redriven, unfinished", count(data.reopened))),
     uncommitted > 0 && h("p", { class: "quiet" }, `The lag of ${many(uncommitted, "partition")} without a committed offset is unknown.`),
     h("div", { class: "charts" }, chart("Lag in records", data.lag_chart, count, data.sample_ms, "lag"), chart("Lag in time", data.lag_ms_chart, span, data.sample_ms, "lag")),
     members(data, context),

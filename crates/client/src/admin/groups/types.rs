@@ -130,6 +130,10 @@ pub struct GroupDescription {
     pub partitions: Vec<GroupPartition>,
     /// Whether topics that the caller may not describe are omitted, so that the total lag is unknown.
     pub has_hidden_topics: bool,
+    /// The topic to which the members of [`Client::process`](crate::Client::process) write dead letters.
+    pub dead_letter_topic: Option<String>,
+    /// The number of redriven records that they have not finished.
+    pub reopened_records: i32,
 }
 
 impl From<v1::DescribeGroupResponse> for GroupDescription {
@@ -140,6 +144,8 @@ impl From<v1::DescribeGroupResponse> for GroupDescription {
             assignor: received.assignor,
             epoch: received.group_epoch,
             has_hidden_topics: received.has_hidden_topics,
+            dead_letter_topic: Some(received.dead_letter_topic).filter(|name| !name.is_empty()),
+            reopened_records: received.reopened_records,
             coordinator_id: received.coordinator_id,
             members: received
                 .members

@@ -315,6 +315,13 @@ impl GroupService for Groups {
         unscripted()
     }
 
+    async fn report_handlers(
+        &self,
+        _: Request<v1::ReportHandlersRequest>,
+    ) -> Result<Response<v1::ReportHandlersResponse>, Status> {
+        unscripted()
+    }
+
     async fn explain_group(
         &self,
         _: Request<v1::ExplainGroupRequest>,

@@ -217,6 +217,8 @@ calls! {
     "DescribeGroup" local Reads Describe Group(&q.group_id), v1::DescribeGroupRequest => v1::DescribeGroupResponse, groups::describe;
     "ExplainGroup" local Reads Describe Group(&q.group_id), v1::ExplainGroupRequest => v1::ExplainGroupResponse, groups::explain;
     "internal.ConsumerActivity" local Reads Describe Group(&q.group_id), pb::ConsumerActivityRequest => pb::ConsumerActivityResponse, groups::activity;
+    "ReportHandlers" local Ordinary Read Group(&q.group_id), v1::ReportHandlersRequest => v1::ReportHandlersResponse, groups::report_handlers;
+    "internal.GroupRedrive" local Ordinary Read Group(&q.group_id), pb::GroupRedriveRequest => pb::GroupRedriveResponse, groups::redrive;
     "DeleteGroup" local Audited Delete Group(&q.group_id), v1::DeleteGroupRequest => v1::DeleteGroupResponse, groups::delete;
     "DeleteOffsets" local Audited Delete Group(&q.group_id), v1::DeleteOffsetsRequest => v1::DeleteOffsetsResponse, groups::delete_offsets;
     "RepairGroup" local Audited Delete Group(&q.group_id), v1::RepairGroupRequest => v1::RepairGroupResponse, groups::repair;

@@ -3,6 +3,8 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
+use timberline_proto::{internal as pb, v1};
+
 use super::classic::api::{ClassicRequest, Reply};
 use super::transactions::InTransaction;
 use crate::groups::assign::Assignor;
@@ -182,6 +184,18 @@ pub enum Input {
         /// Only report what the repair would keep.
         dry_run: bool,
     },
+    /// A step of a redrive.
+    Redrive {
+        call: Call,
+        group: Arc<str>,
+        request: Box<pb::GroupRedriveRequest>,
+    },
+    /// A member's report on its handlers.
+    ReportHandlers {
+        call: Call,
+        group: Arc<str>,
+        report: Box<v1::ReportHandlersRequest>,
+    },
     /// A request in Kafka's classic group protocol.
     Classic {
         call: Call,
@@ -208,6 +222,8 @@ impl Input {
             | Input::List { call, .. }
             | Input::Measure { call, .. }
             | Input::Repair { call, .. }
+            | Input::Redrive { call, .. }
+            | Input::ReportHandlers { call, .. }
             | Input::Classic { call, .. } => Some(*call),
             _ => None,
         }
@@ -223,6 +239,8 @@ impl Input {
             | Input::Fetch { group, .. }
             | Input::Reset { group, .. }
             | Input::DeleteOffsets { group, .. }
+            | Input::Redrive { group, .. }
+            | Input::ReportHandlers { group, .. }
             | Input::Classic { group, .. } => Some(group),
             _ => None,
         }
@@ -301,6 +319,8 @@ pub struct MemberView {
     pub session_ms: i64,
     /// A classic member's metadata and assignment.
     pub classic: Option<(bytes::Bytes, bytes::Bytes)>,
+    /// Set while its handlers wait for a dependency.
+    pub wait: Option<v1::HandlerWait>,
 }
 
 /// A detailed description of a group.
@@ -314,6 +334,10 @@ pub struct Description {
     pub rewound_ms: Option<i64>,
     /// How long ago this coordinator took the group over, if it had members then.
     pub inherited_ago_ms: Option<u64>,
+    /// Empty if no member has named one.
+    pub dead_letter_topic: String,
+    /// The number of redriven records that are not finished.
+    pub reopened: usize,
 }
 
 /// The metrics of one group.
@@ -373,6 +397,8 @@ pub enum GroupResponse {
     Description(Box<Description>),
     Classic(Reply),
     Repaired(Repair),
+    Redriven(Vec<v1::RedrivePosition>),
+    Reopened(Vec<v1::ReopenedRecord>),
     Done,
     Failed(Error),
 }

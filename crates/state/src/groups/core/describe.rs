@@ -76,12 +76,15 @@ impl Groups {
             silent_ms: now_ms.saturating_sub(member.last_contact_ms) as i64,
             session_ms: member.session_ms,
             classic: None,
+            wait: member.current_wait(now_ms),
         });
         let classic = group.classic.views(now_ms);
         let offsets = group.all_offsets();
         Ok(GroupResponse::Description(Box::new(Description {
             summary: summary(group),
             epoch: group.epoch,
+            dead_letter_topic: group.redrives.dead_letter_topic.clone(),
+            reopened: group.redrives.reopened_count(),
             rewound_ms: group.rewound_ms,
             inherited_ago_ms: group.inherited_ms.map(|at| now_ms.saturating_sub(at)),
             members: members.chain(classic).collect(),

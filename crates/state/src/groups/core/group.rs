@@ -4,9 +4,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use timberline_proto::v1::HandlerWait;
+
 use super::Context;
 use super::api::{GroupPhase, Link};
 use super::classic::{self, Classic};
+use super::redrives::Redrives;
 use super::repair::Damage;
 use super::transactions::PendingOffsets;
 use crate::groups::assign::{Assignor, NONE};
@@ -14,6 +17,9 @@ use crate::groups::limits::{EPOCH_MAX, POLL_MS, REBALANCE_MS, SESSION_MS, TIMER_
 use crate::groups::parts::{PartitionSet, TopicId, Tp};
 use crate::groups::record::{Committed, MemberRecord, Record};
 use crate::groups::subscription::{Patterns, Subscription};
+
+/// How long a member's report of a wait is believed.
+const WAIT_REPORT_MS: u64 = 10_000;
 
 /// A member's number in its group. Only a static member's replacement reuses it.
 pub(super) type Slot = u32;
@@ -74,6 +80,8 @@ pub(super) struct Member {
     pub(super) evicted: bool,
     /// When the member's timer fires.
     pub(super) timer_ms: Option<u64>,
+    /// The wait of its handlers, and when it was reported.
+    pub(super) wait: Option<Box<(HandlerWait, u64)>>,
 }
 
 /// Clamps a stored timeout to the allowed range.
@@ -106,6 +114,7 @@ impl Member {
             idle: false,
             evicted: false,
             timer_ms: None,
+            wait: None,
         }
     }
 
@@ -138,6 +147,11 @@ impl Member {
         self.rebalance_ms = new.rebalance_ms;
         self.poll_ms = new.poll_ms;
         self.epoch = epoch;
+    }
+
+    pub(super) fn current_wait(&self, now_ms: u64) -> Option<HandlerWait> {
+        let (wait, at_ms) = self.wait.as_deref()?;
+        (now_ms < at_ms + WAIT_REPORT_MS).then(|| wait.clone())
     }
 
     /// When the member is evicted unless it responds.
@@ -196,6 +210,7 @@ pub(super) struct Group {
     /// The group had no members or offsets at the last expiry scan.
     pub(super) is_idle: bool,
     pub(super) damage: Damage,
+    pub(super) redrives: Redrives,
 }
 
 impl Group {
@@ -228,6 +243,7 @@ impl Group {
             is_indexed: false,
             is_idle: false,
             damage: Damage::default(),
+            redrives: Redrives::default(),
         }
     }
 

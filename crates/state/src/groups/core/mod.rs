@@ -7,7 +7,7 @@
 //! - `group`: state. `classic`: client-side assignment. `membership`, `reconcile`: server-side
 //!   assignment.
 //! - `offsets`, `transactions`: offset commits. `describe`: views. `timers`, `expiry`: deadlines
-//!   and retention. `index`: groups by topic.
+//!   and retention. `index`: groups by topic. `redrives`: dead letters that return to a group.
 //! - `replay`: log replay and snapshots. `repair`: groups with inconsistent records.
 //!
 //! **Invariants.** A partition has one owner, which is notified only after ownership is recorded. A
@@ -24,6 +24,7 @@ mod index;
 mod membership;
 mod offsets;
 mod reconcile;
+mod redrives;
 mod repair;
 mod replay;
 #[cfg(test)]
@@ -47,6 +48,7 @@ use super::topics::Topics;
 use crate::machine::{self, StateMachine};
 
 pub use membership::check_group_id;
+pub use redrives::REOPENED_MAX;
 use replay::Inconsistencies;
 pub use replay::{Inconsistency, Replay};
 
@@ -309,6 +311,26 @@ impl Groups {
                 if let Err(error) = self.handle_classic(now, call, &group, request) {
                     self.out.respond(call, GroupResponse::Failed(error));
                 }
+            }
+            Input::Redrive {
+                call,
+                group,
+                request,
+            } => {
+                let result = self.with(now, &group, |group, context| {
+                    group.redrive(*request, context)
+                });
+                self.respond(call, result.flatten());
+            }
+            Input::ReportHandlers {
+                call,
+                group,
+                report,
+            } => {
+                let result = self.with(now, &group, |group, context| {
+                    group.on_report(*report, context)
+                });
+                self.respond(call, result.flatten());
             }
             Input::Describe { call, group } => {
                 let result = self.describe(now.mono_ms, &group);

@@ -130,6 +130,7 @@ impl Replay {
             let offsets = std::mem::take(&mut group.offsets).into_iter();
             let renew = |(id, offsets)| (*new_ids.get(&id).unwrap_or(&id), offsets);
             group.offsets = offsets.map(renew).collect();
+            group.redrives.renew_topics(new_ids);
             group.changed_topics.extend(group.offsets.keys());
         }
     }
@@ -297,6 +298,10 @@ impl Groups {
                 }
                 None => inconsistent.add(Some(&id), "offset deletion for an unknown group"),
             },
+            Record::Redrives { group, change } => {
+                let change = prost::Message::decode(&change[..]).unwrap_or_default();
+                known(groups, &group, inconsistent).redrives.apply(change);
+            }
             Record::GroupDeleted { group } => {
                 groups.remove(&group);
             }
@@ -425,6 +430,7 @@ impl Group {
                 committed: committed.clone(),
             });
         }
+        self.redrive_records().for_each(|record| emit(&record));
         self.pending_records().for_each(|record| emit(&record));
     }
 }

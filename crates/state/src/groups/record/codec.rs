@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
+use prost::Message;
 use thiserror::Error;
+use timberline_proto::internal::GroupRedriveChange;
 
 use super::{Committed, InTransaction, MemberRecord, Record, assignor_code};
 use crate::groups::assign::Assignor;
@@ -123,6 +125,10 @@ impl Record {
                 out.text(group);
                 out.generation(generation);
             }
+            Record::Redrives { group, change } => {
+                out.text(group);
+                out.blob(change);
+            }
             Record::Revision(revision) => out.number(*revision),
             Record::Mark
             | Record::SnapshotBegin
@@ -148,6 +154,7 @@ impl Record {
             Record::Generation { .. } => 12,
             Record::PendingOffset { .. } => 13,
             Record::TransactionEnded { .. } => TRANSACTION_ENDED,
+            Record::Redrives { .. } => 15,
             Record::Unreadable { bytes, .. } => bytes.get(1).map_or(0, |kind| kind & !IN_SNAPSHOT),
         }
     }
@@ -245,6 +252,14 @@ impl Record {
                 commits: input.number()? != 0,
                 at_ms: input.signed()?,
             },
+            15 => {
+                let (group, change) = (input.text()?, input.blob()?);
+                GroupRedriveChange::decode(&change[..]).map_err(|_| Malformed::Field("redrive"))?;
+                Record::Redrives {
+                    group,
+                    change: change[..].into(),
+                }
+            }
             unknown => return Err(Malformed::Kind(unknown)),
         };
         Ok((record, kind & IN_SNAPSHOT != 0))

@@ -107,6 +107,8 @@ pub enum Record {
         group: Arc<str>,
         generation: Box<GenerationRecord>,
     },
+    /// An encoded `GroupRedriveChange`.
+    Redrives { group: Arc<str>, change: Box<[u8]> },
     /// Deletes the group and all its state.
     GroupDeleted { group: Arc<str> },
     /// The raw bytes of an unreadable record.
@@ -154,6 +156,7 @@ impl Record {
                 | Record::PendingOffset { .. }
                 | Record::TransactionEnded { .. }
                 | Record::Generation { .. }
+                | Record::Redrives { .. }
                 | Record::Unreadable { .. }
                 | Record::Revision(_)
         )

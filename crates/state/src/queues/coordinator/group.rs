@@ -35,8 +35,7 @@ pub(super) struct Group {
     pub(super) subscribed: BTreeSet<String>,
     /// The revision in which new partitions were last looked for, and whether names were stored.
     pub(super) followed: Option<(u64, bool)>,
-    /// The ID and the end of the lease of a redrive.
-    pub(super) redrive_lease: Option<(u64, u64)>,
+    pub(super) redrive_lease: crate::redriven::Lease,
     /// The estimated memory of the members and the partitions' ranges.
     pub(super) memory_bytes: usize,
 }

@@ -14,8 +14,6 @@ const PARTITIONS_MAX: usize = 10_000;
 const GROUP_BYTES_MAX: usize = 80 << 20;
 /// A group with less state continues although others have exhausted the broker's memory.
 const SMALL_GROUP_BYTES: usize = 1 << 20;
-/// A redrive that does not renew its lease for this long has failed.
-const REDRIVE_LEASE_MS: u64 = 15_000;
 
 fn fenced() -> pb::QueueReply {
     pb::QueueReply {
@@ -184,19 +182,9 @@ impl Editor<'_> {
     /// # Errors
     /// `OVERLOADED` if another redrive has the lease, or may have had it since it was acquired.
     pub(super) fn lease_redrive(&mut self, request: pb::RedriveLease) -> Result<(), ApiError> {
-        use pb::redrive_lease::Action;
-        let (lease, now_ms) = (&mut self.group.redrive_lease, self.now.mono_ms);
-        let is_own = lease.is_some_and(|(id, _)| id == request.id);
-        let is_free = lease.is_none_or(|(_, until_ms)| until_ms <= now_ms);
-        match request.action() {
-            Action::Release => *lease = lease.filter(|_| !is_own),
-            action if is_own || is_free && action == Action::Acquire => {
-                *lease = Some((request.id, now_ms + REDRIVE_LEASE_MS));
-            }
-            _ => {
-                let message = "another redrive of the queue is in progress";
-                return Err(ApiError::new(Reason::Overloaded, message));
-            }
+        if !self.group.redrive_lease.request(request, self.now.mono_ms) {
+            let message = "another redrive of the queue is in progress";
+            return Err(ApiError::new(Reason::Overloaded, message));
         }
         Ok(())
     }

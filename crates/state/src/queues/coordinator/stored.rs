@@ -8,7 +8,7 @@ use timberline_proto::internal::{self as pb, DeliveryState};
 use timberline_proto::v1;
 
 use crate::machine::Now;
-use crate::queues::offsets::{ALL, Offsets, length};
+use crate::offsets::{ALL, Offsets, length};
 
 /// A leader's status is ignored once it is this old.
 const STATUS_AGE_MS_MAX: u64 = 15_000;

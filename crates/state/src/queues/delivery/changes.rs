@@ -10,8 +10,8 @@ use timberline_proto::internal::{self as pb, DeliveryState};
 use super::locks::Lock;
 use super::{Delivery, Waiting};
 use crate::machine::Now;
+use crate::offsets::length;
 use crate::queues::bugs::Bug;
-use crate::queues::offsets::length;
 use crate::queues::settings::QueueSettings;
 
 /// The new state of a range.

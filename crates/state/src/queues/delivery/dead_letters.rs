@@ -10,8 +10,8 @@ use timberline_proto::internal::{self as pb, DeliveryState};
 
 use super::Delivery;
 use super::changes::Change;
+use crate::offsets::ALL;
 use crate::queues::bugs::Bug;
-use crate::queues::offsets::ALL;
 
 /// Maximum number of dead letters per batch.
 const BATCH_RECORDS_MAX: usize = 500;

@@ -8,8 +8,8 @@ use timberline_proto::internal::DeliveryState;
 use super::changes::Change;
 use super::{Attempt, Delivery, Found, Front, Log};
 use crate::machine::Now;
+use crate::offsets::{ALL, length};
 use crate::queues::bugs::Bug;
-use crate::queues::offsets::{ALL, length};
 
 /// Locks are checked for expiry at most this often, because a check visits all of them.
 const EXPIRY_INTERVAL_MS: u64 = 20;

@@ -45,9 +45,9 @@ pub use self::locks::{
 pub use self::operator::{Intervention, NotAltered, Unfinished};
 pub use self::ready::Attempt;
 use self::ready::Ready;
-use super::offsets::{ALL, Offsets};
 use super::settings::QueueSettings;
 use crate::machine::Now;
+use crate::offsets::{ALL, Offsets};
 
 /// The minimum number of unread records that are made ready ahead of the workers.
 const READ_AHEAD_MIN: i64 = 1_000;

@@ -9,7 +9,7 @@ use timberline_proto::v1::QueueRecordState as State;
 use super::changes::Change;
 use super::{Delivery, Waiting, WorkerId};
 use crate::machine::Now;
-use crate::queues::offsets::{ALL, Offsets};
+use crate::offsets::{ALL, Offsets};
 
 /// An unfinished offset. One that was never delivered may turn out to have no record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

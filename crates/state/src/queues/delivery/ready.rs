@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::queues::offsets::{ALL, Offsets};
+use crate::offsets::{ALL, Offsets};
 
 /// How a record's next attempt relates to other records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -305,6 +305,10 @@ pub(super) async fn describe_group(
             .collect(),
         partitions: partitions(&node.directory, &description, former),
         has_hidden_topics: false,
+        dead_letter_topic: Some(description.dead_letter_topic.clone())
+            .filter(|topic| session.may_describe_topic(topic))
+            .unwrap_or_default(),
+        reopened_records: description.reopened as i32,
     };
     let count = response.partitions.len();
     response

@@ -65,6 +65,7 @@ pub(in crate::session) fn error(error: &Error) -> ApiError {
         }
         // Retriable, because the group may be repaired.
         Error::Damaged(_) => ApiError::new(Reason::NoCoordinator, text),
+        Error::Redriving => ApiError::new(Reason::Overloaded, text),
         Error::Rebalancing => ApiError::new(Reason::RebalanceInProgress, text),
         Error::InvalidPattern(_) => {
             ApiError::new(Reason::InvalidPattern, text).with_field("subscription.topic_pattern")

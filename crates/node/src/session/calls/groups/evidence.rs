@@ -251,11 +251,28 @@ pub(super) async fn explain_group(
     evidence.rewound_ago =
         (description.rewound_ms).map(|at_ms| explain::millis(session.node.clock.now_ms() - at_ms));
     evidence.members = description.members;
+    for wait in evidence
+        .members
+        .iter_mut()
+        .flat_map(|member| &mut member.wait)
+    {
+        // The error may quote the record.
+        if !session.may(Operation::Read, Resource::Topic(&wait.topic)) {
+            wait.topic.clear();
+        }
+    }
     evidence.failed_commits = history.failed_commits;
     (evidence.events, evidence.rejections) = (history.events, history.rejections);
     add_positions(session, partitions, &mut evidence).await;
     let mut explanation = explain::diagnose(&evidence);
     explanation.notes.extend(delays);
+    if description.reopened > 0 {
+        let note = format!(
+            "Redriven records that are not finished yet: {}.",
+            description.reopened
+        );
+        explanation.notes.push(note);
+    }
     Ok(explanation)
 }
 

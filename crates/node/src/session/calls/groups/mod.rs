@@ -10,6 +10,7 @@ pub(in crate::session) mod convert;
 mod evidence;
 pub(super) mod lag;
 mod recreated;
+mod redrives;
 
 use std::time::Duration;
 
@@ -20,7 +21,8 @@ use timberline_proto::v1::{
     DeleteOffsetsResponse, DescribeGroupRequest, DescribeGroupResponse, ExplainGroupRequest,
     ExplainGroupResponse, FetchOffsetsRequest, FetchOffsetsResponse, FindCoordinatorRequest,
     FindCoordinatorResponse, ListGroupsRequest, ListGroupsResponse, RepairGroupRequest,
-    RepairGroupResponse, ResetOffsetsRequest, ResetOffsetsResponse,
+    RepairGroupResponse, ReportHandlersRequest, ReportHandlersResponse, ResetOffsetsRequest,
+    ResetOffsetsResponse,
 };
 use timberline_state::groups::core::{Groups, check_group_id};
 use timberline_state::groups::topic::TOPIC;
@@ -281,4 +283,20 @@ pub(super) async fn delete_offsets(
     session
         .coordinated(group, &request, false, calls::delete_offsets)
         .await
+}
+
+pub(super) async fn report_handlers(
+    session: &Session,
+    request: ReportHandlersRequest,
+) -> Result<ReportHandlersResponse, ApiError> {
+    let (group, report) = (&request.group_id, redrives::report_handlers);
+    session.coordinated(group, &request, false, report).await
+}
+
+pub(super) async fn redrive(
+    session: &Session,
+    request: pb::GroupRedriveRequest,
+) -> Result<pb::GroupRedriveResponse, ApiError> {
+    let (group, step) = (&request.group_id, redrives::step);
+    session.coordinated(group, &request, true, step).await
 }

@@ -400,6 +400,7 @@ impl Classic {
     /// Returns the members' details for a group description.
     pub(super) fn views(&self, now_ms: u64) -> impl Iterator<Item = MemberView> + '_ {
         self.members.iter().map(move |(id, member)| MemberView {
+            wait: None,
             id: Arc::clone(id),
             instance: member.instance.clone(),
             client_id: Arc::clone(&member.client_id),

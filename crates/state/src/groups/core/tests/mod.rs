@@ -5,6 +5,7 @@ mod classic;
 mod examples;
 mod inconsistent;
 mod mixed;
+mod redrives;
 mod simulation;
 mod transactions;
 mod world;

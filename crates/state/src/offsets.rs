@@ -6,7 +6,7 @@ use rangemap::RangeMap;
 
 /// Adjacent ranges with equal values merge. Empty ranges are ignored.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Offsets<T: Clone + Eq> {
+pub(crate) struct Offsets<T: Clone + Eq> {
     map: RangeMap<i64, T>,
     count: i64,
 }
@@ -21,34 +21,34 @@ impl<T: Clone + Eq> Default for Offsets<T> {
 }
 
 /// Every offset.
-pub(super) const ALL: Range<i64> = 0..i64::MAX;
+pub(crate) const ALL: Range<i64> = 0..i64::MAX;
 
-pub(super) fn length(range: &Range<i64>) -> i64 {
+pub(crate) fn length(range: &Range<i64>) -> i64 {
     range.end - range.start
 }
 
 impl<T: Clone + Eq> Offsets<T> {
     /// The number of offsets.
-    pub(super) fn count(&self) -> i64 {
+    pub(crate) fn count(&self) -> i64 {
         self.count
     }
 
     /// The number of ranges.
-    pub(super) fn ranges(&self) -> usize {
+    pub(crate) fn ranges(&self) -> usize {
         self.map.len()
     }
 
-    pub(super) fn get(&self, offset: i64) -> Option<&T> {
+    pub(crate) fn get(&self, offset: i64) -> Option<&T> {
         self.map.get(&offset)
     }
 
-    pub(super) fn first(&self) -> Option<(Range<i64>, &T)> {
+    pub(crate) fn first(&self) -> Option<(Range<i64>, &T)> {
         let (range, value) = self.map.first_range_value()?;
         Some((range.clone(), value))
     }
 
     /// The parts of the ranges that lie within `bounds`, in order.
-    pub(super) fn within(&self, bounds: Range<i64>) -> impl Iterator<Item = (Range<i64>, &T)> {
+    pub(crate) fn within(&self, bounds: Range<i64>) -> impl Iterator<Item = (Range<i64>, &T)> {
         let (from, to) = (bounds.start, bounds.end);
         let found = (from < to).then(|| self.map.overlapping(bounds));
         let found = found.into_iter().flatten();
@@ -56,14 +56,14 @@ impl<T: Clone + Eq> Offsets<T> {
     }
 
     /// Replaces the values in `range`.
-    pub(super) fn set(&mut self, range: Range<i64>, value: T) {
+    pub(crate) fn set(&mut self, range: Range<i64>, value: T) {
         if !range.is_empty() {
             self.count += length(&range) - self.count_within(range.clone());
             self.map.insert(range, value);
         }
     }
 
-    pub(super) fn remove(&mut self, range: Range<i64>) {
+    pub(crate) fn remove(&mut self, range: Range<i64>) {
         let removed = self.count_within(range.clone());
         if removed > 0 {
             self.count -= removed;
@@ -72,7 +72,7 @@ impl<T: Clone + Eq> Offsets<T> {
     }
 
     /// Removes and returns the parts within `bounds`.
-    pub(super) fn take(&mut self, bounds: Range<i64>) -> Vec<(Range<i64>, T)> {
+    pub(crate) fn take(&mut self, bounds: Range<i64>) -> Vec<(Range<i64>, T)> {
         let parts = self.within(bounds.clone());
         let parts: Vec<_> = parts.map(|(range, value)| (range, value.clone())).collect();
         if !parts.is_empty() {
@@ -82,7 +82,7 @@ impl<T: Clone + Eq> Offsets<T> {
         parts
     }
 
-    pub(super) fn count_within(&self, bounds: Range<i64>) -> i64 {
+    pub(crate) fn count_within(&self, bounds: Range<i64>) -> i64 {
         self.within(bounds).map(|(range, _)| length(&range)).sum()
     }
 }

@@ -1,4 +1,4 @@
-//! `timberline queue redrive`.
+//! `timberline queue redrive` and `timberline group redrive`.
 
 use std::ffi::OsString;
 use std::num::NonZeroU32;
@@ -7,14 +7,12 @@ use std::os::unix::ffi::OsStringExt;
 use clap::Args;
 use clap_complete::ArgValueCandidates;
 use serde_json::json;
-use timberline_client::{DeadLetter, MissingOriginal, Redrive, RedriveOptions};
+use timberline_client::{DeadLetter, Error, MissingOriginal, Redrive, RedriveOptions};
 
-use super::records::key_text;
-use super::{failure, warn};
-use crate::complete::{queues, topics};
+use crate::complete::{groups, queues, topics};
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, print, printable};
+use crate::output::{columns, key_text, print, printable, warn};
 use crate::values::{count, parse_instant, show_time};
 
 /// Return dead letters to the queue, with no attempts used.
@@ -31,9 +29,36 @@ Examples:
   timberline queue redrive emails --republish
 
 TIME is RFC 3339 with a zone, @UNIX_TIME, or a relative time such as -15m.")]
-pub(super) struct RedriveArgs {
+pub(crate) struct QueueRedrive {
     #[arg(add = ArgValueCandidates::new(queues))]
     queue: String,
+    #[command(flatten)]
+    args: RedriveArgs,
+}
+
+/// Return the dead letters of a Rust service to its group.
+///
+/// The original records are handled again, by this group only. The dead-letter topic is
+/// unchanged, and later redrives omit the dead letters that this one has handled. It stops at a
+/// dead letter whose original retention or compaction has deleted.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  timberline group redrive billing
+  timberline group redrive billing --reason timeout --since -2h --dry-run
+  timberline group redrive billing --key customer-7 --rate 10
+  timberline group redrive billing --republish
+
+TIME is RFC 3339 with a zone, @UNIX_TIME, or a relative time such as -15m.")]
+pub(crate) struct GroupRedrive {
+    #[arg(add = ArgValueCandidates::new(groups))]
+    group: String,
+    #[command(flatten)]
+    args: RedriveArgs,
+}
+
+#[derive(Debug, Args)]
+struct RedriveArgs {
     /// Only records with this key.
     #[arg(long)]
     key: Option<OsString>,
@@ -46,10 +71,10 @@ pub(super) struct RedriveArgs {
     /// Only records that became dead letters before this time.
     #[arg(long, value_name = "TIME", value_parser = parse_instant, allow_hyphen_values = true)]
     until: Option<i64>,
-    /// Only records of this topic of the queue.
+    /// Only records of this topic.
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new(), add = ArgValueCandidates::new(topics))]
     topic: Option<String>,
-    /// Only records of this partition of the queue.
+    /// Only records of this partition.
     #[arg(long, value_name = "N")]
     partition: Option<i32>,
     /// Only the records at these original offsets, separated by commas.
@@ -91,7 +116,11 @@ impl RedriveArgs {
     }
 }
 
-fn print_selection(args: &RedriveArgs, found: &Redrive) -> Result<(), Failure> {
+fn print_selection(
+    args: &RedriveArgs,
+    (noun, name): (&str, &str),
+    found: &Redrive,
+) -> Result<(), Failure> {
     let letters = found.selected.iter().map(|letter| {
         json!({
             "topic": letter.topic,
@@ -102,7 +131,8 @@ fn print_selection(args: &RedriveArgs, found: &Redrive) -> Result<(), Failure> {
             "timestamp_ms": letter.timestamp_ms,
         })
     });
-    let value = json!({"queue": args.queue, "matched": found.matched, "dead_letters": Vec::from_iter(letters)});
+    let value =
+        json!({noun: name, "matched": found.matched, "dead_letters": Vec::from_iter(letters)});
     print(args.common.output, &value, || {
         let row = |letter: &DeadLetter| {
             vec![
@@ -127,19 +157,31 @@ fn print_selection(args: &RedriveArgs, found: &Redrive) -> Result<(), Failure> {
             ),
         };
         format!(
-            "{table}{} selected for queue {}\n",
-            count(found.matched, "dead letter"),
-            args.queue
+            "{table}{} selected for {noun} {name}\n",
+            count(found.matched, "dead letter")
         )
     })
 }
 
-pub(super) async fn redrive(args: RedriveArgs) -> Result<(), Failure> {
+pub(crate) async fn queue(
+    QueueRedrive { queue, args }: QueueRedrive,
+    failure: fn(Error) -> Failure,
+) -> Result<(), Failure> {
     let (admin, options) = (args.common.admin().await?, args.options());
-    let done = admin
-        .redrive_selection(&args.queue, &options)
-        .await
-        .map_err(failure)?;
+    let done = admin.redrive_selection(&queue, &options).await;
+    report(&args, ("queue", &queue), &done.map_err(failure)?)
+}
+
+pub(crate) async fn group(GroupRedrive { group, args }: GroupRedrive) -> Result<(), Failure> {
+    let (admin, options) = (args.common.admin().await?, args.options());
+    report(
+        &args,
+        ("group", &group),
+        &admin.redrive_group(&group, &options).await?,
+    )
+}
+
+fn report(args: &RedriveArgs, (noun, name): (&str, &str), done: &Redrive) -> Result<(), Failure> {
     if done.unknown_keys > 0 {
         warn(&format!(
             "--key left out {} without a copy of the key; select those with --offset, --since or --reason",
@@ -152,10 +194,10 @@ pub(super) async fn redrive(args: RedriveArgs) -> Result<(), Failure> {
                 "a dry run does not find out which originals are gone; the console's preview does",
             );
         }
-        return print_selection(&args, &done);
+        return print_selection(args, (noun, name), done);
     }
     let value = json!({
-        "queue": args.queue,
+        noun: name,
         "reopened": done.reopened,
         "republished": done.republished,
         "skipped": done.skipped,
@@ -163,7 +205,7 @@ pub(super) async fn redrive(args: RedriveArgs) -> Result<(), Failure> {
     });
     print(args.common.output, &value, || {
         let returned = count(done.reopened + done.republished, "record");
-        let mut text = format!("returned {returned} to queue {}", args.queue);
+        let mut text = format!("returned {returned} to {noun} {name}");
         if done.republished > 0 {
             text += &format!(", {} by republishing", done.republished);
         }

@@ -1,20 +1,24 @@
-//! Returns dead letters to their queue by reopening the original offsets, for that group only.
+//! Returns dead letters to their queue or consumer group by reopening the original offsets, for that
+//! group only. `owner` has what differs between the two.
 //!
 //! The position in the dead-letter topic is stored after each page, so an interrupted redrive
 //! repeats at most one page. A lease of the coordinator lets one page run at a time.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod owner;
+
+use std::collections::BTreeSet;
 
 use timberline_proto::error::ApiError;
-use timberline_proto::internal::{self as pb, queue_command::Kind, redrive_lease::Action};
+use timberline_proto::internal::{self as pb, redrive_lease::Action};
 use timberline_proto::v1::{
     self, MissingOriginal, RedriveQueueRequest, RedriveQueueResponse, RedriveSelectionRequest,
 };
 use timberline_state::metadata::plan;
 use timberline_state::metadata::table::id_bytes;
-use timberline_state::queues::redriven::{RANGES_MAX, Redriven};
+use timberline_state::redriven::{RANGES_MAX, Redriven};
 use uuid::Uuid;
 
+use self::owner::{Letter, Owner, OwnerKind};
 use super::named;
 use crate::queues::leader::{KEY_BYTES_MAX, Origin};
 use crate::replication::positions::{PositionQuery, fetch_positions};
@@ -24,9 +28,6 @@ use crate::session::{Operation, Session};
 
 /// Maximum number of dead letters per page.
 const PAGE_RECORDS: usize = 1_000;
-
-/// One of the group's dead letters, with its origin and original offset.
-type Letter = (v1::Record, Origin, i64);
 
 /// The ID of the topic that has an original now, if a restore has given it a new one.
 fn restored_id(session: &Session, origin: &Origin, offset: i64) -> Option<Uuid> {
@@ -63,66 +64,18 @@ pub(in crate::session::calls) async fn reopen(
     }
 }
 
-/// Reopens the originals, or only checks that this is possible. Returns the offsets of the dead
-/// letters whose originals are missing, and the number of originals that were unfinished already.
-async fn reopen_all(
-    session: &Session,
-    queue: &v1::DescribeQueueResponse,
-    letters: &[Letter],
-    validate_only: bool,
-) -> Result<(BTreeSet<i64>, i64), ApiError> {
-    let mut by_partition = BTreeMap::<(Uuid, i32), Vec<&Letter>>::new();
-    for letter @ (_, origin, _) in letters {
-        let key = (origin.topic_id, origin.partition);
-        by_partition.entry(key).or_default().push(letter);
-    }
-    let (mut missing, mut redundant) = (BTreeSet::new(), 0);
-    for ((topic, partition), letters) in by_partition {
-        let is_read = |known: &v1::QueuePartition| {
-            known.topic_id == id_bytes(topic) && known.partition == partition
-        };
-        if !queue.partitions.iter().any(is_read) || session.node.directory.by_id(topic).is_none() {
-            missing.extend(letters.iter().map(|(record, ..)| record.offset));
-            continue;
-        }
-        let request = pb::ReopenRequest {
-            group_id: queue.group_id.clone(),
-            topic_id: id_bytes(topic),
-            partition,
-            offsets: letters.iter().map(|(.., offset)| *offset).collect(),
-            validate_only,
-            fingerprints: (letters
-                .iter()
-                .map(|(record, ..)| Origin::fingerprint(record)))
-            .collect(),
-        };
-        let response = session.call(request).await?;
-        redundant += response.redundant;
-        for (index, (record, _, offset)) in (0..).zip(letters) {
-            if response.missing.contains(offset) || response.reused.contains(&index) {
-                missing.insert(record.offset);
-            }
-        }
-    }
-    Ok((missing, redundant))
-}
-
 /// The record to append in place of a missing original, or the reason why there is none.
 async fn replacement(
     session: &Session,
-    queue: &v1::DescribeQueueResponse,
+    owner: &Owner,
     (letter, origin, _): &Letter,
 ) -> Result<v1::ProduceOnceRequest, String> {
     let record = Origin::content(letter).ok_or("the dead letter does not have its content")?;
     // Anyone who can write the dead-letter topic can choose these headers.
     let topic = session.node.directory.by_name(&origin.topic);
-    let topic = topic.filter(|topic| {
-        queue
-            .partitions
-            .iter()
-            .any(|known| known.topic_id == id_bytes(topic.id))
-    });
-    let topic = topic.ok_or("the queue does not read that topic")?;
+    let topic = topic.filter(|topic| owner.reads_topic(topic.id));
+    let topic =
+        topic.ok_or_else(|| format!("the {} does not read that topic", owner.kind.noun()))?;
     // Otherwise every attempt would fail, after appending the page's other records again.
     let refused =
         |error: ApiError| format!("the topic does not accept the copy: {}", error.message);
@@ -201,28 +154,28 @@ fn summary((record, origin, offset): &Letter) -> v1::DeadLetterSummary {
 
 /// One page of a dead-letter partition.
 struct Page {
-    queue: v1::DescribeQueueResponse,
+    owner: Owner,
+    /// The dead-letter topic and its partition.
+    source: (Uuid, i32),
     redriven: Redriven,
     /// The offset at which the page begins.
     start: i64,
     selected: Vec<Letter>,
-    /// The offsets of the queue's other dead letters that await a redrive.
+    /// The offsets of the owner's other dead letters that await a redrive.
     kept: Vec<i64>,
     response: RedriveQueueResponse,
 }
 
 async fn read_page(
     session: &Session,
+    kind: OwnerKind,
     request: &RedriveQueueRequest,
     selection: &RedriveSelectionRequest,
 ) -> Result<Page, ApiError> {
     let (group, partition) = (&request.group_id, request.partition);
     session.confirm_metadata().await?;
-    let queue = session
-        .queue_command(group, Some(Kind::Describe(true)))
-        .await?;
-    let queue = queue.description.unwrap_or_default();
-    let name = session.node.metadata.table().dead_letter_topic_of(group);
+    let owner = Owner::describe(session, kind, group).await?;
+    let name = owner.dead_letter_topic.clone();
     let topic = session.topic(Operation::Read, Some(&named(&name)))?;
     topic.check_number(partition)?;
     let query = PositionQuery {
@@ -235,11 +188,12 @@ async fn read_page(
     let ends = fetch_positions(&session.node.replicas, &[query])
         .await
         .remove(0)?;
-    let mut redriven = Redriven::of(&queue.redriven, topic.id, partition);
+    let mut redriven = Redriven::of(&owner.redriven, topic.id, partition);
     redriven.add(0..ends.log_start);
     let end_offset = request.end_offset.unwrap_or(ends.end).min(ends.end);
     let mut page = Page {
-        queue,
+        owner,
+        source: (topic.id, partition),
         start: redriven.next(selection.from_offset.max(0)),
         redriven,
         selected: Vec::new(),
@@ -258,7 +212,7 @@ async fn read_page(
         partition,
         offset: page.start,
         max_records: PAGE_RECORDS as i32,
-        // Brokers write dead letters outside transactions, so none of them has to wait for one.
+        // Dead letters are written outside transactions, so none of them has to wait for one.
         isolation: v1::Isolation::ReadUncommitted.into(),
         ..v1::FetchOnceRequest::default()
     });
@@ -322,7 +276,7 @@ impl Page {
             let cause = match policy {
                 MissingOriginal::Skip => continue,
                 MissingOriginal::Stop => String::new(),
-                MissingOriginal::Republish => match replacement(session, &self.queue, letter).await
+                MissingOriginal::Republish => match replacement(session, &self.owner, letter).await
                 {
                     Err(cause) => format!(", and {cause}"),
                     Ok(request) => {
@@ -333,9 +287,11 @@ impl Page {
             };
             let (record, origin, offset) = letter;
             let topic: String = origin.topic.chars().take(249).collect();
-            let is_read = |at: &v1::QueuePartition| at.topic_id == id_bytes(origin.topic_id);
             let exists = session.node.directory.by_id(origin.topic_id).is_some();
-            self.response.stopped = match exists && !self.queue.partitions.iter().any(is_read) {
+            self.response.stopped = match exists && !self.owner.reads_topic(origin.topic_id) {
+                true if self.owner.kind == OwnerKind::Group => {
+                    format!("the group no longer reads {topic:?}")
+                }
                 true => format!(
                     "the queue no longer reads {topic:?}; add it again with `timberline queue create QUEUE --topic TOPIC --from end`"
                 ),
@@ -371,50 +327,41 @@ impl Page {
     }
 }
 
-async fn lease(session: &Session, group: &str, id: u64, action: Action) -> Result<(), ApiError> {
-    let kind = Kind::RedriveLease(pb::RedriveLease {
-        id,
-        action: action.into(),
-    });
-    session.queue_command(group, Some(kind)).await.map(drop)
-}
-
 async fn redrive_page(
     session: &Session,
+    kind: OwnerKind,
     selection: RedriveSelectionRequest,
     lease_id: u64,
 ) -> Result<RedriveQueueResponse, ApiError> {
     let request = selection.redrive.clone().unwrap_or_default();
-    let mut page = read_page(session, &request, &selection).await?;
+    let mut page = read_page(session, kind, &request, &selection).await?;
     if page.start >= page.response.end_offset {
         return Ok(page.response);
     }
-    let (missing, _) = reopen_all(session, &page.queue, &page.selected, true).await?;
+    let missing = page.owner.find_missing(session, &page.selected).await?;
     let replacements = page
         .replace_missing(session, &missing, request.missing())
         .await;
     let position = page.position()?;
-    lease(session, &request.group_id, lease_id, Action::Renew).await?;
+    kind.lease(session, &request.group_id, lease_id, Action::Renew)
+        .await?;
     // This can fail permanently, so it precedes the reopening, which every attempt would repeat.
     let Page {
-        queue,
+        owner,
+        source,
         selected,
         mut response,
         ..
     } = page;
     response.republished = replacements.len() as i64;
     republish(session, replacements).await?;
-    // A record may have been deleted since the check.
-    let (missing, redundant) = reopen_all(session, &queue, &selected, false).await?;
-    let lacking = selected
-        .iter()
-        .filter(|letter| missing.contains(&letter.0.offset))
-        .count() as i64;
-    response.reopened = selected.len() as i64 - lacking - redundant;
-    response.skipped = lacking - response.republished;
-    session
-        .queue_command(&request.group_id, Some(Kind::Redriven(position)))
+    let (present, absent): (Vec<Letter>, Vec<Letter>) =
+        (selected.into_iter()).partition(|letter| !missing.contains(&letter.0.offset));
+    let reopened = owner
+        .reopen(session, (source, &present), position, lease_id)
         .await?;
+    response.reopened = reopened.count;
+    response.skipped = absent.len() as i64 + reopened.missing - response.republished;
     Ok(response)
 }
 
@@ -423,11 +370,11 @@ async fn redrive_alone(
     group: &str,
     selection: RedriveSelectionRequest,
 ) -> Result<RedriveQueueResponse, ApiError> {
-    let id = rand::random();
-    lease(session, group, id, Action::Acquire).await?;
-    let response = Box::pin(redrive_page(session, selection, id)).await;
+    let (id, kind) = (rand::random(), OwnerKind::of(session, group).await?);
+    kind.lease(session, group, id, Action::Acquire).await?;
+    let response = Box::pin(redrive_page(session, kind, selection, id)).await;
     // The lease also ends by itself.
-    let _ = lease(session, group, id, Action::Release).await;
+    let _ = kind.lease(session, group, id, Action::Release).await;
     response
 }
 
@@ -452,7 +399,8 @@ pub(in crate::session::calls) async fn redrive_selection(
     }
     let request = selection.redrive.clone().unwrap_or_default();
     if selection.validate_only {
-        let mut page = read_page(session, &request, &selection).await?;
+        let kind = OwnerKind::of(session, &request.group_id).await?;
+        let mut page = read_page(session, kind, &request, &selection).await?;
         page.response.selected = page.selected.iter().map(summary).collect();
         return Ok(page.response);
     }
@@ -469,8 +417,9 @@ impl Session {
     ) -> Result<RedriveQueueResponse, ApiError> {
         let request = selection.redrive.clone().unwrap_or_default();
         self.allow(Operation::Read, crate::Resource::Group(&request.group_id))?;
-        let mut page = read_page(self, &request, &selection).await?;
-        let (missing, _) = reopen_all(self, &page.queue, &page.selected, true).await?;
+        let kind = OwnerKind::of(self, &request.group_id).await?;
+        let mut page = read_page(self, kind, &request, &selection).await?;
+        let missing = page.owner.find_missing(self, &page.selected).await?;
         let republished = page
             .replace_missing(self, &missing, request.missing())
             .await

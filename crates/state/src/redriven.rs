@@ -1,14 +1,38 @@
-//! The offsets of a dead-letter partition that a queue's redrives have handled.
+//! The offsets of a dead-letter partition that redrives have handled, and the lease of a redrive.
 
 use std::ops::Range;
 
+use timberline_proto::internal::{RedriveLease, redrive_lease::Action};
 use timberline_proto::v1::{OffsetRange, RedrivePosition};
 use uuid::Uuid;
 
-use super::offsets::{ALL, Offsets, length};
+use crate::offsets::{ALL, Offsets, length};
 
 /// Maximum number of handled ranges that follow an offset which still awaits a redrive.
 pub const RANGES_MAX: usize = 10_000;
+
+/// A redrive that does not renew its lease for this long has failed.
+const LEASE_MS: u64 = 15_000;
+
+/// Lets one page of a redrive run at a time. It has the holder's ID and its end, and is not stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Lease(Option<(u64, u64)>);
+
+impl Lease {
+    /// Returns false if another redrive has the lease, or may have had it since it was acquired.
+    pub(crate) fn request(&mut self, request: RedriveLease, now_ms: u64) -> bool {
+        let is_own = self.0.is_some_and(|(id, _)| id == request.id);
+        let is_free = self.0.is_none_or(|(_, until_ms)| until_ms <= now_ms);
+        match request.action() {
+            Action::Release => self.0 = self.0.filter(|_| !is_own),
+            action if is_own || is_free && action == Action::Acquire => {
+                self.0 = Some((request.id, now_ms + LEASE_MS));
+            }
+            Action::Acquire | Action::Renew => return false,
+        }
+        true
+    }
+}
 
 #[derive(Clone, Debug)]
 pub struct Redriven {
@@ -18,7 +42,7 @@ pub struct Redriven {
 }
 
 impl Redriven {
-    /// Finds a partition among a queue's positions.
+    /// Finds a partition among the positions of a queue or a group.
     pub fn of(positions: &[RedrivePosition], topic: Uuid, partition: i32) -> Redriven {
         let mut handled = Offsets::default();
         let is_own = |at: &&RedrivePosition| {
@@ -37,6 +61,10 @@ impl Redriven {
 
     pub fn add(&mut self, offsets: Range<i64>) {
         self.handled.set(offsets, ());
+    }
+
+    pub(crate) fn remove(&mut self, offset: i64) {
+        self.handled.remove(offset..offset.saturating_add(1));
     }
 
     pub fn contains(&self, offset: i64) -> bool {
