@@ -49,6 +49,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ),
     ("client", &["runtime", "record", "proto", "tls", "login"]),
     ("worker", &["client"]),
+    ("testing", &["broker", "client"]),
     ("workload", &["client", "kafka", "record", "tls"]),
     (
         "mirror",

@@ -225,11 +225,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), Failure> {
         false => kafka_environment::Translation::default(),
     };
     // These go first, so that the user's own variables and flags override them.
-    let free_ports = ephemeral::LISTENERS.map(|key| (key, "127.0.0.1:0"));
-    let presets = ephemeral::SETTINGS
-        .into_iter()
-        .chain(free_ports)
-        .filter(|_| args.ephemeral);
+    let presets = timberline_broker::config::ephemeral_settings().filter(|_| args.ephemeral);
     let presets = presets.chain(
         kafka
             .settings

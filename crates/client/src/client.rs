@@ -16,6 +16,7 @@ use timberline_proto::v1;
 
 use crate::backoff::Backoff;
 use crate::connection::Connection;
+use crate::consumer::observer::Observers;
 use crate::error::{Error, Result, TransportCause};
 use crate::ids::{by_name, unknown_partition};
 use crate::metadata::{MetadataCache, TopicView};
@@ -195,6 +196,13 @@ impl Client {
 
     pub(crate) fn options(&self) -> &ClientOptions {
         &self.inner.options
+    }
+
+    /// Adds the client's metrics to a consumer's own observer.
+    pub(crate) fn observers(&self, own: &Observers, group: &str) -> Observers {
+        let metrics = self.options().metrics.as_ref();
+        let metrics = metrics.map(|metrics| metrics.consumer(group));
+        Observers(own.0.iter().cloned().chain(metrics).collect())
     }
 
     /// Marks the topic's cached metadata as possibly stale.

@@ -103,6 +103,18 @@ pub enum Error {
         message: String,
     },
 
+    /// The schema registry has rejected a request for a typed record.
+    #[error("the schema registry responded to {request} with status {status}: {message}")]
+    #[non_exhaustive]
+    Registry {
+        /// The method and the path.
+        request: String,
+        /// The status of the registry's REST API, such as 409 for an incompatible schema.
+        status: u32,
+        /// The registry's explanation.
+        message: String,
+    },
+
     /// An option has a value out of range.
     #[error("invalid option {option}: {message}")]
     InvalidOption {

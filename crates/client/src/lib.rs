@@ -42,6 +42,8 @@ mod ids;
 mod keepalive;
 mod login;
 mod metadata;
+#[cfg(feature = "prometheus")]
+mod metrics;
 mod operations;
 mod options;
 mod process;
@@ -50,6 +52,8 @@ mod queue;
 mod rejection;
 mod task_status;
 mod transaction;
+#[cfg(any(feature = "avro", feature = "json", feature = "protobuf"))]
+mod typed;
 mod types;
 
 #[doc(no_inline)]
@@ -80,6 +84,10 @@ pub use timberline_proto::internal_topics::is_internal as is_internal_topic;
 pub use timberline_record::{NoTraceParent, TraceParent};
 pub use timberline_tls::{ClientTls, Error as TlsError};
 pub use transaction::{Transaction, TransactionOptions, TransactionalProducer};
+#[cfg(any(feature = "avro", feature = "protobuf"))]
+pub use typed::Schema;
+#[cfg(any(feature = "avro", feature = "json", feature = "protobuf"))]
+pub use typed::{Format, TypedProducer};
 
 /// Checks that the code in the project's README compiles.
 #[cfg(doctest)]

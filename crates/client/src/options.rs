@@ -7,7 +7,7 @@ use std::time::Duration;
 pub use timberline_record::Codec;
 use timberline_tls::ClientTls;
 
-use crate::consumer::observer::{ConsumerObserver, OptionalObserver};
+use crate::consumer::observer::{ClientObserver, ConsumerObserver, Observers};
 use crate::error::{Error, Result};
 use crate::login::Login;
 use crate::producer::{Observer, Partitioning, TraceSource};
@@ -33,7 +33,7 @@ pub(crate) use builders;
 pub struct ClientOptions {
     /// Bootstrap brokers as HOST:PORT. One reachable broker is enough. Default: `127.0.0.1:7071`.
     pub bootstrap: Vec<String>,
-    /// The client name shown in broker logs. Default: the crate's name.
+    /// The name under which brokers show the client, and apply quotas. Default: the program's file name.
     pub client_id: String,
     /// The failure domain that this client runs in. Consumers read each partition from an in-sync
     /// replica in their rack if there is one, and otherwise from the leader. By default no rack is
@@ -71,13 +71,19 @@ pub struct ClientOptions {
     pub tls: Option<ClientTls>,
     /// Credentials for brokers that require authentication. Requires TLS. Default: none.
     pub login: Option<Login>,
+    pub(crate) metrics: Option<Arc<dyn ClientObserver>>,
+}
+
+fn program_name() -> Option<String> {
+    let path = std::path::PathBuf::from(std::env::args_os().next()?);
+    Some(path.file_name()?.to_string_lossy().into_owned())
 }
 
 impl Default for ClientOptions {
     fn default() -> Self {
         ClientOptions {
             bootstrap: vec!["127.0.0.1:7071".to_owned()],
-            client_id: env!("CARGO_PKG_NAME").to_owned(),
+            client_id: program_name().unwrap_or_else(|| env!("CARGO_PKG_NAME").to_owned()),
             rack: None,
             connect_timeout: Duration::from_secs(5),
             connect_patience: Duration::ZERO,
@@ -92,6 +98,7 @@ impl Default for ClientOptions {
             connection_window_bytes: 16 << 20,
             tls: None,
             login: None,
+            metrics: None,
         }
     }
 }
@@ -362,7 +369,8 @@ pub struct ConsumerOptions {
     pub max_response_bytes: usize,
     /// The transaction isolation level. Default: read committed.
     pub isolation: Isolation,
-    /// The policy for an out-of-range position. Default: return an error.
+    /// The policy for an out-of-range position. Default: return an error. A group refuses it, because
+    /// [`GroupOptions`](crate::GroupOptions) has its own.
     pub offset_reset: OffsetReset,
     /// Check the checksum of every batch. Default true.
     pub verify_crc: bool,
@@ -371,7 +379,9 @@ pub struct ConsumerOptions {
     /// Also return the records that a topic's `delivery.delay.ms` still withholds, for tools that
     /// inspect or compare logs. Default false.
     pub include_withheld: bool,
-    pub(crate) observer: OptionalObserver,
+    pub(crate) observer: Observers,
+    /// Whether `offset_reset` was set by its method, even to the default.
+    pub(crate) has_offset_reset: bool,
 }
 
 impl Default for ConsumerOptions {
@@ -384,7 +394,8 @@ impl Default for ConsumerOptions {
             verify_crc: true,
             max_decompressed_bytes: 128 << 20,
             include_withheld: false,
-            observer: OptionalObserver::default(),
+            observer: Observers::default(),
+            has_offset_reset: false,
         }
     }
 }
@@ -394,16 +405,22 @@ impl ConsumerOptions {
         prefetch_bytes: usize,
         max_response_bytes: usize,
         isolation: Isolation,
-        offset_reset: OffsetReset,
         verify_crc: bool,
         max_decompressed_bytes: usize,
         include_withheld: bool,
     }
 
+    /// Sets [`offset_reset`](Self#structfield.offset_reset).
+    #[must_use]
+    pub fn offset_reset(mut self, value: impl Into<OffsetReset>) -> Self {
+        (self.offset_reset, self.has_offset_reset) = (value.into(), true);
+        self
+    }
+
     /// Reports the consumer's events to `observer`, for example to collect metrics.
     #[must_use]
     pub fn observer(mut self, observer: Arc<dyn ConsumerObserver>) -> Self {
-        self.observer = OptionalObserver(Some(observer));
+        self.observer = Observers(vec![observer]);
         self
     }
 

@@ -13,22 +13,6 @@ use tokio::signal::unix::SignalKind;
 use crate::failure::Failure;
 use crate::signals::{self, Signals};
 
-/// Defaults that make a broker small and quick.
-pub(super) const SETTINGS: [(&str, &str); 4] = [
-    ("broker.shards", "2"),
-    ("kafka.first_rebalance_delay", "0ms"),
-    ("storage.journal_bytes", "4MiB"),
-    ("storage.pool_bytes", "0B"),
-];
-pub(super) const LISTENERS: [&str; 6] = [
-    "listen.grpc",
-    "listen.peer",
-    "listen.http",
-    "listen.kafka",
-    "kafka.registry_listen",
-    "kafka.rest_listen",
-];
-
 /// Completes when `parent` has exited. `PR_SET_PDEATHSIG` would also fire when only the thread that
 /// started this process exits.
 pub(super) async fn parent_exited(parent: u32) {

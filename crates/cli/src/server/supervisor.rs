@@ -12,7 +12,9 @@ use timberline_workload::{BrokerAddresses, Cluster, ClusterOptions};
 use tokio::net::TcpSocket;
 use tokio::sync::mpsc;
 
-use super::ephemeral::{LISTENERS, announce, describe, print_line};
+use timberline_broker::config::EPHEMERAL_LISTENERS as LISTENERS;
+
+use super::ephemeral::{announce, describe, print_line};
 use crate::failure::Failure;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(60);

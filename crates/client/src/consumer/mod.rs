@@ -69,7 +69,8 @@ impl std::fmt::Debug for Consumer {
 }
 
 impl Consumer {
-    pub(crate) fn start(client: Client, options: ConsumerOptions) -> Consumer {
+    pub(crate) fn start(client: Client, mut options: ConsumerOptions) -> Consumer {
+        options.observer = client.observers(&options.observer, "");
         Consumer {
             reader: Reader::start(client.clone(), options, UnknownTopicPolicy::Fail),
             client,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::{Error, HandlerError};
-use crate::producer::observer::BatchInfo;
+use crate::producer::observer::{BatchInfo, ProducerObserver};
 
 /// Receives the events of a consumer, a group consumer or [`Client::process`](crate::Client::process). Intended
 /// for metrics; see [`ConsumerOptions::observer`](crate::ConsumerOptions::observer).
@@ -54,21 +54,33 @@ pub trait ConsumerObserver: Send + Sync {
     fn dead_letter_written(&self, topic: &str, partition: i32) {
         let _ = (topic, partition);
     }
+
+    /// Called with each failure while the handlers wait for their dependency, and with `None` when they
+    /// no longer do.
+    fn wait_changed(&self, error: Option<&HandlerError>) {
+        let _ = error;
+    }
 }
 
+/// The application's observer, and the client's metrics.
 #[derive(Clone, Default)]
-pub(crate) struct OptionalObserver(pub(crate) Option<Arc<dyn ConsumerObserver>>);
+pub(crate) struct Observers(pub(crate) Vec<Arc<dyn ConsumerObserver>>);
 
-impl OptionalObserver {
-    pub(crate) fn notify(&self, event: impl FnOnce(&dyn ConsumerObserver)) {
-        if let Some(observer) = &self.0 {
-            event(&**observer);
-        }
+impl Observers {
+    pub(crate) fn notify(&self, event: impl Fn(&dyn ConsumerObserver)) {
+        self.0.iter().for_each(|observer| event(&**observer));
     }
 }
 
-impl fmt::Debug for OptionalObserver {
+impl fmt::Debug for Observers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.as_ref().map(|_| format_args!("..")).fmt(f)
+        write!(f, "Observers({})", self.0.len())
     }
+}
+
+/// Observes all producers and consumers of a client.
+pub(crate) trait ClientObserver: Send + Sync + fmt::Debug {
+    fn producer(&self) -> Arc<dyn ProducerObserver>;
+    /// `group` is empty for a consumer without one.
+    fn consumer(&self, group: &str) -> Arc<dyn ConsumerObserver>;
 }

@@ -66,6 +66,11 @@ impl Client {
             tracing::warn!(topic, partitions = ?held_back, "the read ends before an open transaction");
         }
         let topic: Arc<str> = topic.into();
+        let observer = client.observers(&options.observer, "");
+        let options = ConsumerOptions {
+            observer,
+            ..options
+        };
         let mut reader = Reader::start(client, options, UnknownTopicPolicy::Fail);
         let unread = (0..)
             .zip(starts)

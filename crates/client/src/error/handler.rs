@@ -10,7 +10,15 @@ use super::{BoxError, describe};
 #[derive(Clone, Debug)]
 pub struct HandlerError {
     error: Arc<dyn std::error::Error + Send + Sync>,
-    is_permanent: bool,
+    kind: Kind,
+}
+
+/// What the handler blames.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Unknown,
+    Permanent,
+    Unavailable,
 }
 
 // The error is never modified, and `Error` has these traits.
@@ -22,13 +30,26 @@ impl HandlerError {
     pub fn permanent(error: impl Into<BoxError>) -> HandlerError {
         HandlerError {
             error: error.into().into(),
-            is_permanent: true,
+            kind: Kind::Permanent,
+        }
+    }
+
+    /// A failure of a dependency. The attempt never counts against the record, even if other records succeed.
+    pub fn unavailable(error: impl Into<BoxError>) -> HandlerError {
+        HandlerError {
+            error: error.into().into(),
+            kind: Kind::Unavailable,
         }
     }
 
     /// Whether the error was created by [`permanent`](Self::permanent).
     pub fn is_permanent(&self) -> bool {
-        self.is_permanent
+        self.kind == Kind::Permanent
+    }
+
+    /// Whether the error was created by [`unavailable`](Self::unavailable).
+    pub fn is_unavailable(&self) -> bool {
+        self.kind == Kind::Unavailable
     }
 
     /// The application's error.
@@ -41,7 +62,7 @@ impl<E: Into<BoxError>> From<E> for HandlerError {
     fn from(error: E) -> HandlerError {
         HandlerError {
             error: error.into().into(),
-            is_permanent: false,
+            kind: Kind::Unknown,
         }
     }
 }

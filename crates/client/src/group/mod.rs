@@ -140,9 +140,10 @@ impl Drop for GroupConsumer {
 impl GroupConsumer {
     pub(crate) fn start(
         client: Client,
-        options: GroupOptions,
+        mut options: GroupOptions,
         listener: Option<Arc<dyn RebalanceListener>>,
     ) -> GroupConsumer {
+        options.fetch.observer = client.observers(&options.fetch.observer, &options.group);
         let (group, commits) = (options.group.clone(), options.auto_commit.is_some());
         let mut fetch = options.fetch.clone();
         fetch.offset_reset = options.out_of_range.unwrap_or(match options.offset_reset {

@@ -71,7 +71,7 @@ pub struct GroupOptions {
     /// unread records. Default: `None`, which continues at the first retained record, unless
     /// `offset_reset` is [`OffsetReset::Error`].
     pub out_of_range: Option<OffsetReset>,
-    /// Fetch options. Their `offset_reset` is ignored.
+    /// Fetch options. They must not set `offset_reset`.
     pub fetch: ConsumerOptions,
     /// How long [`close`](crate::GroupConsumer::close) may take, including the time for the
     /// listener. Default 5 s.
@@ -121,6 +121,11 @@ impl GroupOptions {
 
     pub(crate) fn check(&self) -> Result<()> {
         self.fetch.check()?;
+        ensure(
+            !self.fetch.has_offset_reset && self.fetch.offset_reset == OffsetReset::default(),
+            "fetch.offset_reset",
+            "does not apply to a group; set `offset_reset` or `out_of_range` in GroupOptions",
+        )?;
         let id = |id: &str| (1..=249).contains(&id.len()) && !id.chars().any(char::is_control);
         ensure(
             id(&self.group),

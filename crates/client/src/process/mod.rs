@@ -6,13 +6,16 @@
 //! **Invariant.** A record's commit limit is set before the next poll, which would mark it as processed.
 
 mod dead_letters;
+mod evidence;
 mod options;
+mod reports;
 mod scheduler;
 mod tasks;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::{FutureExt, TryFutureExt};
@@ -25,7 +28,8 @@ use crate::consumer::shared::Progress;
 use crate::error::{HandlerError, Result};
 use crate::group::{GroupConsumer, ListenerFuture, RebalanceListener, Revocation, TopicPartition};
 use dead_letters::DeadLetters;
-use scheduler::{Action, SHARES_MAX, Scheduler, partition_of};
+use reports::Reports;
+use scheduler::{Action, SHARES_MAX, Scheduler, Wait, partition_of};
 use tasks::{Handler, Tasks};
 
 pub use options::{Order, ProcessOptions};
@@ -38,7 +42,7 @@ impl Client {
     /// `shutdown` resolves. `options` is a [`GroupOptions`](crate::GroupOptions) or a [`ProcessOptions`].
     ///
     /// Every record is handled at least once: only offsets below a partition's first unfinished record are
-    /// committed. A handler that fails or panics is retried. See the [guide](crate#processing-a-stream).
+    /// committed. A handler that fails or panics is retried, and during an outage for any length of time. See the [guide](crate#processing-a-stream).
     ///
     /// Cancel-safe: dropping the future cancels the handlers, and leaves the group in the background.
     ///
@@ -118,6 +122,7 @@ struct Processor {
     consumer: GroupConsumer,
     scheduler: Scheduler,
     tasks: Tasks,
+    reports: Reports,
     releases: mpsc::UnboundedReceiver<Release>,
     /// The request whose partitions are draining. Released ones are removed from it.
     draining: Option<Release>,
@@ -141,7 +146,8 @@ impl Processor {
         let fetch = &mut group.fetch;
         fetch.prefetch_bytes = fetch.prefetch_bytes.min(options.buffer_bytes / SHARES_MAX);
         fetch.max_response_bytes = fetch.max_response_bytes.min(fetch.prefetch_bytes / 4);
-        let tasks = Tasks::new(handler, dead_letters, fetch.observer.clone());
+        let observers = client.observers(&fetch.observer, &group.group);
+        let tasks = Tasks::new(handler, dead_letters, observers);
         let (sender, releases) = mpsc::unbounded_channel();
         let listener = Arc::new(Listener {
             releases: sender,
@@ -153,8 +159,10 @@ impl Processor {
         // Handlers that compute or block would delay heartbeats and commits until the session expires.
         let background = timberline_runtime::background_runtime();
         let _tasks_start_there = background.as_ref().map(tokio::runtime::Handle::enter);
+        let consumer = GroupConsumer::start(client.clone(), group, Some(listener));
         Ok(Processor {
-            consumer: GroupConsumer::start(client, group, Some(listener)),
+            reports: Reports::start(client, &options, consumer.membership()),
+            consumer,
             scheduler: Scheduler::new(options.clone()),
             options,
             tasks,
@@ -190,6 +198,7 @@ impl Processor {
                 Some((job, outcome)) = self.tasks.next_end() => {
                     self.scheduler.on_task_end(Instant::now(), job, outcome);
                 }
+                Some(record) = self.reports.next_redriven() => self.add_redriven(record),
                 polled = poll(&mut self.consumer, self.scheduler.wants_record()), if can_poll => {
                     match polled.and_then(|record| self.add(record)) {
                         Ok(()) => {}
@@ -207,6 +216,7 @@ impl Processor {
         };
         drop((self.releases, self.draining));
         self.tasks.finish().await;
+        self.reports.finish().await;
         let closed = self.consumer.close().await;
         result.and(closed)
     }
@@ -223,6 +233,32 @@ impl Processor {
         // The record may wait for long, and must not keep its whole batch in memory.
         self.scheduler.on_record(record.detached(), assigned);
         Ok(())
+    }
+
+    fn add_redriven(&mut self, record: ConsumedRecord) {
+        let (name, offset) = (partition_of(&record), record.offset);
+        let progress = self.consumer.progress(&name);
+        let is_held =
+            progress.is_ok_and(|progress| !progress.is_unassigned.load(Ordering::Acquire));
+        if !(is_held && self.scheduler.on_redriven(record)) {
+            self.reports
+                .abandon(|other, at| (other, at) == (&name, offset));
+        }
+    }
+
+    fn set_wait(&self, wait: Option<Wait>) {
+        self.tasks
+            .report_wait(wait.as_ref().map(|wait| &wait.error));
+        let group = &self.options.group.group;
+        match (self.reports.set_wait(wait.clone()), wait) {
+            (None, Some(Wait { error, .. })) => {
+                tracing::warn!(group, %error, "no handler succeeds; waiting for their dependency, and probing it with one record at a time");
+            }
+            (Some(before), None) => {
+                tracing::info!(group, waited = ?before.since.elapsed(), "the handlers no longer wait");
+            }
+            _ => {}
+        }
     }
 
     fn begin_release(&mut self, mut release: Release) {
@@ -244,12 +280,16 @@ impl Processor {
             // These fail for a partition that is being revoked.
             Action::Pause(name) => drop(self.consumer.pause(&name.topic, name.partition)),
             Action::Resume(name) => drop(self.consumer.resume(&name.topic, name.partition)),
-            // After a reset of the position, the scheduler holds the partition again.
-            Action::Released(name) if self.scheduler.holds(&name) => {}
+            Action::RedriveFinished(name, offset) => self.reports.mark_finished(name, offset),
+            Action::Wait(wait) => self.set_wait(wait),
             Action::Released(name) => {
-                self.progress.remove(&name);
-                if let Some(release) = &mut self.draining {
-                    release.partitions.retain(|other| *other != name);
+                self.reports.abandon(|other, _| *other == name);
+                // After a reset of the position, the scheduler holds the partition again.
+                if !self.scheduler.holds(&name) {
+                    self.progress.remove(&name);
+                    if let Some(release) = &mut self.draining {
+                        release.partitions.retain(|other| *other != name);
+                    }
                 }
             }
         }

@@ -34,11 +34,12 @@ pub struct ProcessOptions {
     /// counts as its uncompressed size plus 512 bytes. Prefetching adds at most a 32nd of this, or one
     /// batch, per broker. At least 128 KiB; default 64 MiB.
     pub buffer_bytes: usize,
-    /// How often the handler is called for a record before the record has failed. Default 10.
+    /// The number of failed attempts after which a record has failed. Apart from the first, an attempt counts
+    /// only while other records succeed, so that an outage fails no record unless this is 1. Default 10.
     pub max_attempts: u32,
     /// The delay before a record's second attempt. It doubles with each further one. Default 100 ms.
     pub retry_backoff: Duration,
-    /// The maximum delay between attempts. Default 10 s.
+    /// The maximum delay between attempts, and between the probes during an outage. Default 10 s.
     pub retry_backoff_max: Duration,
     /// An existing topic to which failed records are copied. By default there is none, and a failed record
     /// ends the call with its error.
@@ -93,6 +94,14 @@ impl ProcessOptions {
     pub fn dead_letter_topic(mut self, topic: impl Into<String>) -> Self {
         self.dead_letter_topic = Some(topic.into());
         self
+    }
+
+    /// The delay after this many attempts, at least one.
+    pub(super) fn backoff(&self, attempts: u32) -> Duration {
+        let factor = 2u32.saturating_pow(attempts - 1);
+        self.retry_backoff
+            .saturating_mul(factor)
+            .min(self.retry_backoff_max)
     }
 
     pub(crate) fn check(&self) -> Result<()> {

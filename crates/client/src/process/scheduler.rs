@@ -10,15 +10,18 @@
 //! 3. All records from the first unfinished one on count against the buffer, even if they are finished. This
 //!    also bounds what is handled again after a crash.
 //! 4. A draining partition starts no handler.
+//! 5. During an outage, one record is retried at a time, at intervals that grow like a back-off.
+//! 6. A redriven record is ordered like any other, but affects neither the commits nor the buffer.
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 
+use super::evidence::{Attempts, Evidence};
 use super::options::{Order, ProcessOptions};
 use crate::consumer::ConsumedRecord;
 use crate::error::{Error, HandlerError};
@@ -30,8 +33,8 @@ const HEADER_OVERHEAD_BYTES: usize = 96;
 /// The buffer is divided among at most this many partitions. Smaller shares would cause frequent pauses, each
 /// of which discards prefetched records.
 pub(super) const SHARES_MAX: usize = 32;
-/// No record is read while this many wait for a retry. This limits the load on a failing dependency, and the
-/// number of dead letters that its outage causes.
+/// While this many records wait for a retry, a further one starts only with each probe. This limits the load on a
+/// failing dependency.
 const RETRIES_MAX: usize = 1_000;
 
 /// Identifies one delivery of a record. IDs increase in the order of reading.
@@ -51,6 +54,28 @@ pub(super) enum Action {
     Resume(TopicPartition),
     /// The partition is drained. Its last commit limit is final.
     Released(TopicPartition),
+    /// The redriven record at this offset is finished.
+    RedriveFinished(TopicPartition, i64),
+    /// An attempt has failed during an outage, or the outage is over.
+    Wait(Option<Wait>),
+}
+
+/// An outage of the handler's dependency, with its latest failure.
+#[derive(Clone, Debug)]
+pub(super) struct Wait {
+    pub(super) since: Instant,
+    pub(super) partition: TopicPartition,
+    pub(super) offset: i64,
+    pub(super) error: HandlerError,
+}
+
+/// The pace of retries during an outage.
+struct Probing {
+    since: Instant,
+    probes: u32,
+    next: Instant,
+    /// Whether a record that has not failed yet may start, despite [`RETRIES_MAX`].
+    admits_record: bool,
 }
 
 /// A record whose last attempt has failed.
@@ -64,7 +89,8 @@ pub(super) struct Failure {
 /// How a job's task has ended.
 #[derive(Debug)]
 pub(super) enum Outcome {
-    Finished,
+    Handled,
+    DeadLetterWritten,
     HandlerFailed(HandlerError),
     DeadLetterFailed(Error),
     Cancelled,
@@ -73,7 +99,7 @@ pub(super) enum Outcome {
 /// An unfinished record.
 struct Job {
     record: ConsumedRecord,
-    attempts: u32,
+    attempts: Attempts,
     state: JobState,
 }
 
@@ -87,12 +113,22 @@ enum JobState {
     Cancelled,
 }
 
+#[derive(Default)]
 struct Partition {
     /// The records from the first unfinished one on.
     window: VecDeque<WindowEntry>,
+    /// The unfinished records that a redrive has returned.
+    redriven: BTreeSet<JobId>,
     bytes: usize,
     running: usize,
     state: PartitionState,
+}
+
+impl Partition {
+    fn jobs(&self) -> impl Iterator<Item = JobId> {
+        let read = self.window.iter().map(|entry| entry.job);
+        read.chain(self.redriven.iter().copied())
+    }
 }
 
 struct WindowEntry {
@@ -102,8 +138,9 @@ struct WindowEntry {
     is_finished: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum PartitionState {
+    #[default]
     Reading,
     /// The partition has filled its share of the buffer.
     Paused,
@@ -126,6 +163,8 @@ pub(super) struct Scheduler {
     /// The jobs that wait only for a free handler. The oldest starts first, so that commits advance.
     ready: BTreeSet<JobId>,
     retries: BTreeSet<(Instant, JobId)>,
+    evidence: Evidence,
+    probing: Option<Probing>,
     drain_deadlines: BTreeSet<(Instant, TopicPartition)>,
     /// The number of tasks, including cancelled ones.
     running: usize,
@@ -156,6 +195,8 @@ impl Scheduler {
             queues: HashMap::new(),
             ready: BTreeSet::new(),
             retries: BTreeSet::new(),
+            evidence: Evidence::default(),
+            probing: None,
             drain_deadlines: BTreeSet::new(),
             running: 0,
             bytes: 0,
@@ -177,7 +218,11 @@ impl Scheduler {
         self.stopping.is_none()
             && self.running < self.options.concurrency
             && self.bytes < self.options.buffer_bytes
-            && self.retries.len() < RETRIES_MAX
+            && (self.retries.len() < RETRIES_MAX
+                || self
+                    .probing
+                    .as_ref()
+                    .is_some_and(|probing| probing.admits_record))
     }
 
     pub(super) fn is_stopping(&self) -> bool {
@@ -193,16 +238,32 @@ impl Scheduler {
 
     /// When [`tick`](Self::tick) must next be called.
     pub(super) fn next_wake(&self) -> Option<Instant> {
-        let retry = self.retries.first().map(|(due, _)| *due);
+        let retry = self.next_retry();
         let drain = self.drain_deadlines.first().map(|(due, _)| *due);
         retry.into_iter().chain(drain).min()
     }
 
+    fn next_retry(&self) -> Option<Instant> {
+        let (due, _) = self.retries.first()?;
+        Some(self.probing.as_ref().map_or(*due, |probing| probing.next))
+    }
+
     pub(super) fn tick(&mut self, now: Instant) {
-        while let Some(&(_, id)) = self.retries.first().filter(|(due, _)| *due <= now) {
-            self.retries.pop_first();
+        while self.next_retry().is_some_and(|due| due <= now)
+            && let Some((_, id)) = self.retries.pop_first()
+        {
             self.set_state(id, JobState::Waiting);
             self.ready.insert(id);
+            if let Some(probing) = &mut self.probing {
+                probing.probes = probing.probes.saturating_add(1);
+                probing.next = now + self.options.backoff(probing.probes);
+                probing.admits_record = true;
+            }
+        }
+        // The failing records have left with their partitions, or have become dead letters.
+        if self.probing.is_some() && self.jobs.is_empty() {
+            self.evidence.forget_outage();
+            self.stop_probing();
         }
         while let Some((_, name)) = self.drain_deadlines.first().filter(|(due, _)| *due <= now) {
             self.release(&name.clone());
@@ -222,15 +283,8 @@ impl Scheduler {
             self.drop_waiting_jobs(std::slice::from_ref(&name));
             self.release(&name);
         }
-        let id = self.next_job;
-        self.next_job += 1;
-        let bytes = buffered_bytes(&record);
-        let partition = self.partitions.entry(name.clone()).or_insert(Partition {
-            window: VecDeque::new(),
-            bytes: 0,
-            running: 0,
-            state: PartitionState::Reading,
-        });
+        let (id, bytes) = (self.next_job, buffered_bytes(&record));
+        let partition = self.partitions.entry(name.clone()).or_default();
         debug_assert_eq!(partition.state, PartitionState::Reading);
         if partition.window.is_empty() {
             let limit = Action::LimitCommits(name.clone(), Some(record.offset));
@@ -248,6 +302,26 @@ impl Scheduler {
             partition.state = PartitionState::Paused;
             self.actions.push_back(Action::Pause(name));
         }
+        self.add_job(record);
+    }
+
+    /// Adds a record that a redrive has returned. Returns false if its partition starts no more handlers.
+    pub(super) fn on_redriven(&mut self, record: ConsumedRecord) -> bool {
+        if self.stopping.is_some() {
+            return false;
+        }
+        let partition = self.partitions.entry(partition_of(&record)).or_default();
+        if matches!(partition.state, PartitionState::Draining(_)) {
+            return false;
+        }
+        partition.redriven.insert(self.next_job);
+        self.add_job(record);
+        true
+    }
+
+    fn add_job(&mut self, record: ConsumedRecord) {
+        let id = self.next_job;
+        self.next_job += 1;
         let is_first = self.queue_key(&record).is_none_or(|key| {
             let queue = self.queues.entry(key).or_default();
             queue.push_back(id);
@@ -255,10 +329,13 @@ impl Scheduler {
         });
         if is_first {
             self.ready.insert(id);
+            if let Some(probing) = &mut self.probing {
+                probing.admits_record = false;
+            }
         }
         let job = Job {
             record,
-            attempts: 0,
+            attempts: Attempts::default(),
             state: JobState::Waiting,
         };
         self.jobs.insert(id, Box::new(job));
@@ -284,14 +361,14 @@ impl Scheduler {
         let job = self.jobs.get_mut(&id)?;
         debug_assert_eq!(job.state, JobState::Waiting);
         job.state = JobState::Running;
-        job.attempts = job.attempts.saturating_add(1);
+        self.evidence.on_start(&mut job.attempts);
         self.running += 1;
         self.partitions.get_mut(&partition_of(&job.record))?.running += 1;
         Some(Action::Handle(id, job.record.clone()))
     }
 
     pub(super) fn on_task_end(&mut self, now: Instant, id: JobId, outcome: Outcome) {
-        let Some(job) = self.jobs.get(&id) else {
+        let Some(job) = self.jobs.get_mut(&id) else {
             return;
         };
         if job.state == JobState::Cancelled {
@@ -299,15 +376,26 @@ impl Scheduler {
             return self.remove_job(id);
         }
         let name = partition_of(&job.record);
-        let (offset, attempts) = (job.record.offset, job.attempts);
-        let is_last =
-            |error: &HandlerError| error.is_permanent() || attempts >= self.options.max_attempts;
-        match outcome {
-            Outcome::Finished => {
-                self.remove_job(id);
-                self.mark_finished(&name, id);
+        match &outcome {
+            Outcome::Handled => self.evidence.on_success(&job.attempts),
+            Outcome::HandlerFailed(error) if !error.is_permanent() => {
+                self.evidence
+                    .on_failure(&mut job.attempts, error.is_unavailable());
             }
-            Outcome::HandlerFailed(error) if !is_last(&error) => self.retry_later(now, &name, id),
+            _ => {}
+        }
+        let (offset, attempts) = (job.record.offset, job.attempts.made);
+        let is_exhausted = job.attempts.counted >= self.options.max_attempts;
+        match outcome {
+            Outcome::Handled | Outcome::DeadLetterWritten => {
+                self.remove_job(id);
+                self.mark_finished(&name, id, offset);
+                self.stop_probing();
+            }
+            Outcome::HandlerFailed(error) if !is_exhausted && !error.is_permanent() => {
+                self.retry_later(now, &name, id);
+                self.probe_if_outage(now, (&name, offset), error);
+            }
             Outcome::HandlerFailed(error) if self.options.dead_letter_topic.is_some() => {
                 let failure = Failure {
                     record: job.record.clone(),
@@ -359,16 +447,43 @@ impl Scheduler {
         if matches!(state, Some(PartitionState::Draining(_))) {
             return self.remove_job(id);
         }
-        let attempts = self.jobs.get(&id).map_or(1, |job| job.attempts);
-        let due = now + self.backoff(attempts);
+        let attempts = self.jobs.get(&id).map_or(1, |job| job.attempts.made);
+        let due = now + self.options.backoff(attempts);
         self.set_state(id, JobState::BackingOff(due));
         self.retries.insert((due, id));
     }
 
-    fn backoff(&self, attempts: u32) -> Duration {
-        let factor = 2u32.saturating_pow(attempts - 1);
-        let delay = self.options.retry_backoff.saturating_mul(factor);
-        delay.min(self.options.retry_backoff_max)
+    fn probe_if_outage(
+        &mut self,
+        now: Instant,
+        (name, offset): (&TopicPartition, i64),
+        error: HandlerError,
+    ) {
+        if self.evidence.is_outage() {
+            let probing = self.probing.get_or_insert_with(|| Probing {
+                since: now,
+                probes: 1,
+                next: now + self.options.retry_backoff,
+                admits_record: false,
+            });
+            self.actions.push_back(Action::Wait(Some(Wait {
+                since: probing.since,
+                partition: name.clone(),
+                offset,
+                error,
+            })));
+        }
+    }
+
+    /// Returns to each record's own back-off, if the outage is over.
+    fn stop_probing(&mut self) {
+        if self
+            .probing
+            .take_if(|_| !self.evidence.is_outage())
+            .is_some()
+        {
+            self.actions.push_back(Action::Wait(None));
+        }
     }
 
     /// Removes a job whose task has ended, and lets the next record of its queue start.
@@ -388,10 +503,15 @@ impl Scheduler {
         }
     }
 
-    fn mark_finished(&mut self, name: &TopicPartition, id: JobId) {
+    fn mark_finished(&mut self, name: &TopicPartition, id: JobId, offset: i64) {
         let Some(partition) = self.partitions.get_mut(name) else {
             return;
         };
+        if partition.redriven.remove(&id) {
+            return self
+                .actions
+                .push_back(Action::RedriveFinished(name.clone(), offset));
+        }
         let window = &mut partition.window;
         let Ok(index) = window.binary_search_by_key(&id, |entry| entry.job) else {
             return;
@@ -456,13 +576,13 @@ impl Scheduler {
     /// Drops the jobs that have no task. Their records stay unfinished.
     fn drop_waiting_jobs(&mut self, names: &[TopicPartition]) {
         let partitions = names.iter().filter_map(|name| self.partitions.get(name));
-        for entry in partitions.flat_map(|partition| &partition.window) {
-            match self.jobs.get(&entry.job).map(|job| job.state) {
-                Some(JobState::Waiting) => drop(self.ready.remove(&entry.job)),
-                Some(JobState::BackingOff(due)) => drop(self.retries.remove(&(due, entry.job))),
+        for id in partitions.flat_map(Partition::jobs) {
+            match self.jobs.get(&id).map(|job| job.state) {
+                Some(JobState::Waiting) => drop(self.ready.remove(&id)),
+                Some(JobState::BackingOff(due)) => drop(self.retries.remove(&(due, id))),
                 Some(JobState::Running | JobState::Cancelled) | None => continue,
             }
-            self.jobs.remove(&entry.job);
+            self.jobs.remove(&id);
         }
         self.queues.retain(|_, queue| {
             queue.retain(|id| self.jobs.contains_key(id));
@@ -479,11 +599,11 @@ impl Scheduler {
             self.drain_deadlines.remove(&(deadline, name.clone()));
         }
         self.bytes -= partition.bytes;
-        for entry in &partition.window {
-            if let Some(job) = self.jobs.get_mut(&entry.job) {
+        for id in partition.jobs() {
+            if let Some(job) = self.jobs.get_mut(&id) {
                 debug_assert_eq!(job.state, JobState::Running);
                 job.state = JobState::Cancelled;
-                self.actions.push_back(Action::Cancel(entry.job));
+                self.actions.push_back(Action::Cancel(id));
             }
         }
         match &mut self.stopping {

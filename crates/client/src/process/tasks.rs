@@ -12,9 +12,10 @@ use tokio::time::timeout;
 use super::dead_letters::DeadLetters;
 use super::scheduler::{Failure, JobId, Outcome, partition_of};
 use crate::consumer::ConsumedRecord;
-use crate::consumer::observer::OptionalObserver;
+use crate::consumer::observer::Observers;
 use crate::error::{Error, HandlerError, panic_message};
 use crate::group::types::TopicPartition;
+use crate::producer::traced::TraceContext;
 
 /// A handler that runs this long is logged, because it holds back its partition's commits.
 const SLOW_HANDLER: Duration = Duration::from_secs(60);
@@ -24,15 +25,8 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) type Handler =
     Arc<dyn Fn(ConsumedRecord) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync>;
 
-#[derive(Clone, Copy)]
-enum Work {
-    Handler,
-    DeadLetter,
-}
-
 struct Task {
     job: JobId,
-    work: Work,
     partition: TopicPartition,
     offset: i64,
     started: Instant,
@@ -42,7 +36,7 @@ struct Task {
 pub(super) struct Tasks {
     handler: Handler,
     dead_letters: Option<DeadLetters>,
-    observer: OptionalObserver,
+    observer: Observers,
     set: JoinSet<Outcome>,
     by_id: HashMap<Id, Task>,
     by_job: HashMap<JobId, AbortHandle>,
@@ -52,7 +46,7 @@ impl Tasks {
     pub(super) fn new(
         handler: Handler,
         dead_letters: Option<DeadLetters>,
-        observer: OptionalObserver,
+        observer: Observers,
     ) -> Tasks {
         Tasks {
             handler,
@@ -65,11 +59,11 @@ impl Tasks {
     }
 
     pub(super) fn handle(&mut self, job: JobId, record: ConsumedRecord) {
-        let task = Task::new(job, Work::Handler, &record);
+        let task = Task::new(job, &record);
         let handler = Arc::clone(&self.handler);
         self.spawn(task, async move {
             let (partition, offset) = (partition_of(&record), record.offset);
-            let mut handling = pin!(handler(record));
+            let mut handling = pin!(TraceContext::of(&record.headers).scope(|| handler(record)));
             let result = match timeout(SLOW_HANDLER, &mut handling).await {
                 Ok(result) => result,
                 Err(_) => {
@@ -77,16 +71,16 @@ impl Tasks {
                     handling.await
                 }
             };
-            result.map_or_else(Outcome::HandlerFailed, |()| Outcome::Finished)
+            result.map_or_else(Outcome::HandlerFailed, |()| Outcome::Handled)
         });
     }
 
     pub(super) fn write_dead_letter(&mut self, job: JobId, failure: Failure) {
-        let task = Task::new(job, Work::DeadLetter, &failure.record);
+        let task = Task::new(job, &failure.record);
         let dead_letters = self.dead_letters.clone().ok_or(Error::Closed);
         self.spawn(task, async move {
             let result = async { dead_letters?.write(failure).await }.await;
-            result.map_or_else(Outcome::DeadLetterFailed, |()| Outcome::Finished)
+            result.map_or_else(Outcome::DeadLetterFailed, |()| Outcome::DeadLetterWritten)
         });
     }
 
@@ -123,23 +117,28 @@ impl Tasks {
             partition, offset, ..
         } = task;
         let (topic, number) = (&*partition.topic, partition.partition);
-        match (outcome, task.work) {
-            (Outcome::Finished, Work::Handler) => self
+        match outcome {
+            Outcome::Handled => self
                 .observer
                 .notify(|observer| observer.record_handled(topic, number, task.started.elapsed())),
-            (Outcome::Finished, Work::DeadLetter) => {
+            Outcome::DeadLetterWritten => {
                 tracing::warn!(%partition, offset, "wrote a dead letter");
                 self.observer
                     .notify(|observer| observer.dead_letter_written(topic, number));
             }
-            (Outcome::HandlerFailed(error), _) => {
+            Outcome::HandlerFailed(error) => {
                 tracing::warn!(%partition, offset, %error, "a handler failed");
                 self.observer
                     .notify(|observer| observer.handler_failed(topic, number, error));
             }
-            (Outcome::Cancelled, _) => tracing::warn!(%partition, offset, "cancelled a handler"),
-            (Outcome::DeadLetterFailed(_), _) => {}
+            Outcome::Cancelled => tracing::warn!(%partition, offset, "cancelled a handler"),
+            Outcome::DeadLetterFailed(_) => {}
         }
+    }
+
+    pub(super) fn report_wait(&self, error: Option<&HandlerError>) {
+        self.observer
+            .notify(|observer| observer.wait_changed(error));
     }
 
     /// Waits briefly for the cancelled tasks, so that they have released what they hold.
@@ -152,10 +151,9 @@ impl Tasks {
 }
 
 impl Task {
-    fn new(job: JobId, work: Work, record: &ConsumedRecord) -> Task {
+    fn new(job: JobId, record: &ConsumedRecord) -> Task {
         Task {
             job,
-            work,
             partition: partition_of(record),
             offset: record.offset,
             started: Instant::now(),

@@ -21,7 +21,7 @@ mod recipients;
 mod record;
 mod shared;
 mod stream;
-mod traced;
+pub(crate) mod traced;
 
 #[cfg(test)]
 mod simulation;
@@ -93,7 +93,12 @@ impl Producer {
         &self.handle.shared
     }
 
-    pub(crate) fn start(client: Client, options: ProducerOptions) -> Producer {
+    pub(crate) fn start(client: Client, mut options: ProducerOptions) -> Producer {
+        let metrics = client.options().metrics.as_ref();
+        options
+            .observer
+            .0
+            .extend(metrics.map(|metrics| metrics.producer()));
         let (commands, received) = driver::commands();
         let shared = Arc::new(Shared::new(client, options, commands));
         tokio::spawn(driver::Driver::new(shared.clone(), received).run());

@@ -43,25 +43,22 @@ pub struct BatchInfo<'a> {
 
 /// An optional producer observer. The default is none.
 #[derive(Clone, Default)]
-pub struct Observer(pub(crate) Option<Arc<dyn ProducerObserver>>);
+pub struct Observer(pub(crate) Vec<Arc<dyn ProducerObserver>>);
 
 impl Observer {
     /// Wraps an observer.
     pub fn new(observer: impl ProducerObserver + 'static) -> Observer {
-        Observer(Some(Arc::new(observer)))
+        Observer(vec![Arc::new(observer)])
     }
 
     /// Wraps a shared observer.
     pub fn shared(observer: Arc<dyn ProducerObserver>) -> Observer {
-        Observer(Some(observer))
+        Observer(vec![observer])
     }
 }
 
 impl fmt::Debug for Observer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self.0 {
-            Some(_) => "Observer(Some(..))",
-            None => "Observer(None)",
-        })
+        write!(f, "Observer({})", self.0.len())
     }
 }

@@ -11,6 +11,7 @@
 
 mod guide;
 mod harness;
+mod orders;
 mod output;
 mod postgres;
 mod sqlite;

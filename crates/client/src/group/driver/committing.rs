@@ -113,7 +113,7 @@ impl Driver {
 
     fn report_commits(&self, results: Vec<(TopicIdPartition, Option<ApiError>)>) {
         self.options.fetch.observer.notify(|observer| {
-            for (tp, error) in results {
+            for (tp, error) in results.iter().cloned() {
                 let stored = self.names.get(&tp.topic).zip(self.commits.committed(&tp));
                 match (error, stored) {
                     (Some(error), _) => observer.commit_failed(&error.into()),

@@ -17,10 +17,10 @@ impl Driver {
     /// Called with each heartbeat.
     pub(super) fn measure_lag(&mut self) {
         let now = Instant::now();
-        let observer = self.options.fetch.observer.0.as_ref();
-        let Some(observer) = observer.filter(|_| self.next_lag_measurement <= now) else {
+        let observers = &self.options.fetch.observer;
+        if observers.0.is_empty() || now < self.next_lag_measurement {
             return;
-        };
+        }
         self.next_lag_measurement = now + INTERVAL;
         let mut topics = BTreeMap::<_, Vec<_>>::new();
         for (tp, held) in &self.reading {
@@ -30,7 +30,7 @@ impl Driver {
             partitions.push((tp.partition, Arc::clone(&held.progress)));
         }
         for ((id, topic), partitions) in topics {
-            let (client, observer) = (self.client.clone(), Arc::clone(observer));
+            let (client, observers) = (self.client.clone(), observers.clone());
             self.tasks.spawn(async move {
                 let items = Vec::from_iter(
                     partitions
@@ -45,7 +45,8 @@ impl Driver {
                     let is_reading =
                         finished >= 0 && !progress.is_unassigned.load(Ordering::Acquire);
                     if let (Ok(end), true) = (end, is_reading) {
-                        observer.lag_measured(&topic, *number, (end.offset - finished).max(0));
+                        let lag = (end.offset - finished).max(0);
+                        observers.notify(|observer| observer.lag_measured(&topic, *number, lag));
                     }
                 }
             });

@@ -1,5 +1,7 @@
 //! Checks the scheduler's invariants against a model, under seeded sequences of events.
 
+use std::time::Duration;
+
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
@@ -76,7 +78,7 @@ impl Model {
                     self.tasks.insert(job, (partition, record.offset, false));
                 }
                 Action::WriteDeadLetter(job, failure) => {
-                    assert_eq!(failure.attempts, self.scheduler.options.max_attempts);
+                    assert!(failure.attempts >= self.scheduler.options.max_attempts);
                     let record = failure.record;
                     self.tasks
                         .insert(job, (record.partition as usize, record.offset, true));
@@ -86,6 +88,8 @@ impl Model {
                 Action::LimitCommits(name, limit) => self.source(&name).limit = limit,
                 Action::Pause(name) => self.source(&name).is_paused = true,
                 Action::Resume(name) => self.source(&name).is_paused = false,
+                Action::Wait(_) => {}
+                Action::RedriveFinished(..) => panic!("nothing was redriven"),
                 Action::Released(name) => self.source(&name).reassign(),
             }
         }
@@ -116,7 +120,11 @@ impl Model {
             true => Outcome::HandlerFailed("refused".into()),
             false => {
                 self.sources[partition].finished.insert(offset);
-                Outcome::Finished
+                if is_dead_letter {
+                    Outcome::DeadLetterWritten
+                } else {
+                    Outcome::Handled
+                }
             }
         };
         self.scheduler.on_task_end(now, job, outcome);
@@ -208,23 +216,28 @@ fn started(scheduler: &mut Scheduler) -> Vec<JobId> {
     actions.filter_map(job).collect()
 }
 
+fn refused() -> Outcome {
+    Outcome::HandlerFailed("refused".into())
+}
+
 #[test]
-fn the_back_off_doubles_up_to_its_limit_and_the_last_error_is_the_result() {
+fn a_record_that_fails_while_a_later_one_succeeds_backs_off_and_ends_the_call() {
     let options = options().max_attempts(5).retry_backoff_max(500 * MS);
-    let mut scheduler = Scheduler::new(options.order(Order::Partition));
+    let mut scheduler = Scheduler::new(options.order(Order::None));
     scheduler.on_record(record(0, 7), 1);
     scheduler.on_record(record(0, 8), 1);
     let mut now = Instant::now();
+    assert_eq!(started(&mut scheduler), [0, 1]);
     for delay in [100, 200, 400, 500] {
-        assert_eq!(started(&mut scheduler), [0]);
-        scheduler.on_task_end(now, 0, Outcome::HandlerFailed("refused".into()));
+        scheduler.on_task_end(now, 0, refused());
+        scheduler.on_task_end(now, 1, Outcome::Handled);
         scheduler.tick(now + (delay - 1) * MS);
         assert!(started(&mut scheduler).is_empty());
         now += delay * MS;
         assert_eq!(scheduler.next_wake(), Some(now));
         scheduler.tick(now);
+        assert_eq!(started(&mut scheduler), [0]);
     }
-    assert_eq!(started(&mut scheduler), [0]);
     scheduler.on_task_end(now, 0, Outcome::HandlerFailed("last".into()));
     assert!(started(&mut scheduler).is_empty());
     let error = scheduler.result().unwrap().clone().unwrap_err();
@@ -232,6 +245,70 @@ fn the_back_off_doubles_up_to_its_limit_and_the_last_error_is_the_result() {
         error.to_string(),
         "the handler failed at offset 7 of t/0, in attempt 5: last"
     );
+}
+
+/// Fails every attempt for an hour, and returns their number.
+fn fail_for_an_hour(scheduler: &mut Scheduler, now: &mut Instant) -> usize {
+    let (end, mut attempts) = (*now + Duration::from_hours(1), 0);
+    while *now < end {
+        scheduler.tick(*now);
+        for job in started(scheduler) {
+            attempts += 1;
+            scheduler.on_task_end(*now, job, refused());
+        }
+        *now += 100 * MS;
+    }
+    attempts
+}
+
+#[test]
+fn outages_fail_no_record_and_are_probed_gently() {
+    let options = options().order(Order::None).buffer_bytes(64 << 20);
+    let (mut scheduler, mut now) = (Scheduler::new(options), Instant::now());
+    (0..50).for_each(|offset| scheduler.on_record(record(0, offset), 1));
+    for _ in 0..3 {
+        let attempts = fail_for_an_hour(&mut scheduler, &mut now);
+        assert!((360..480).contains(&attempts), "{attempts}");
+        assert!(!scheduler.is_stopping());
+        // The dependency returns for one record.
+        now = scheduler.next_wake().unwrap();
+        scheduler.tick(now);
+        let [probe] = started(&mut scheduler)[..] else {
+            panic!("not one probe");
+        };
+        scheduler.on_task_end(now, probe, Outcome::Handled);
+    }
+    scheduler.tick(now + 10_000 * MS);
+    assert_eq!(started(&mut scheduler).len(), 47);
+}
+
+#[test]
+fn a_success_from_before_an_outage_is_no_evidence() {
+    let (mut scheduler, mut now) = (Scheduler::new(options().order(Order::None)), Instant::now());
+    (0..3).for_each(|offset| scheduler.on_record(record(0, offset), 1));
+    assert_eq!(started(&mut scheduler), [0, 1, 2]);
+    for (job, outcome) in [(0, refused()), (2, refused()), (1, Outcome::Handled)] {
+        scheduler.on_task_end(now, job, outcome);
+    }
+    fail_for_an_hour(&mut scheduler, &mut now);
+    assert!(!scheduler.is_stopping());
+}
+
+#[test]
+fn a_redriven_record_waits_for_its_key_and_limits_no_commit() {
+    let mut scheduler = Scheduler::new(options().order(Order::Partition));
+    scheduler.on_record(record(0, 50), 1);
+    assert!(scheduler.on_redriven(record(0, 3)));
+    assert_eq!(started(&mut scheduler), [0]);
+    for job in [0, 1] {
+        scheduler.on_task_end(Instant::now(), job, Outcome::Handled);
+        let actions = Vec::from_iter(std::iter::from_fn(|| scheduler.next_action()));
+        std::assert_matches!(
+            (job, &actions[..]),
+            (0, [Action::LimitCommits(_, None), Action::Handle(1, _)])
+                | (1, [Action::RedriveFinished(_, 3)])
+        );
+    }
 }
 
 #[test]

@@ -337,7 +337,7 @@ impl Driver {
     }
 
     fn observe(&self, batch: &ClosedBatch, outcome: &Result<BatchAck>) {
-        if let Some(observer) = &self.shared.options.observer.0 {
+        for observer in &self.shared.options.observer.0 {
             match outcome {
                 Ok(_) => observer.batch_acknowledged(&batch.info(), batch.begun().elapsed()),
                 Err(error) => observer.batch_failed(&batch.info(), error),

@@ -30,7 +30,7 @@ impl Driver {
         let RouteState::Ready(_, requests) = &route.state else {
             return;
         };
-        if let Some(observer) = &self.shared.options.observer.0 {
+        for observer in &self.shared.options.observer.0 {
             observer.batch_sent(&wire.info());
         }
         let request = v1::ProduceRequest {

@@ -5,6 +5,7 @@
 //! validation are derived from that declaration. The configuration is read only at startup.
 
 mod derived;
+mod ephemeral;
 mod load;
 mod memory;
 mod reference;
@@ -13,6 +14,7 @@ mod setting;
 mod units;
 
 pub(crate) use derived::SHARED_KEYS;
+pub use ephemeral::{EPHEMERAL_LISTENERS, ephemeral_settings};
 pub use load::{ConfigError, Overrides, load, misspelt_variables};
 pub use memory::{MEMORY_MIN, memory_limit};
 pub use reference::{explain, topic_keys};

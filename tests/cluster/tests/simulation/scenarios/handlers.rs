@@ -1,6 +1,7 @@
 //! `Client::process` and `Client::read_to_end`, at the limits that the workload does not reach.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::TryStreamExt;
@@ -72,15 +73,16 @@ impl Member {
     fn start(
         client: &Client,
         options: ProcessOptions,
-        work: fn(i32, i64) -> Result<Duration, HandlerError>,
+        work: impl Fn(i32, i64) -> Result<Duration, HandlerError> + Send + Sync + 'static,
     ) -> Member {
         let (shutdown, signal) = oneshot::channel();
         let started = Started::default();
         let log = Arc::clone(&started);
         let handler = move |record: ConsumedRecord| {
             log.lock().push((record.partition, record.offset));
+            let outcome = work(record.partition, record.offset);
             async move {
-                sleep(work(record.partition, record.offset)?).await;
+                sleep(outcome?).await;
                 Ok::<_, HandlerError>(())
             }
         };
@@ -250,6 +252,117 @@ async fn the_last_failure_ends_the_call_and_the_observer_sees_each_step() {
             "{expected}: {events:?}"
         );
     }
+}
+
+#[apply(scenario!)]
+async fn an_outage_is_explained_and_outlasted_without_a_dead_letter() {
+    let (cluster, client) = filled(25).await;
+    cluster.topic("dead", 1, 3).await;
+    let is_up = Arc::new(AtomicBool::new(false));
+    let database = Arc::clone(&is_up);
+    let work = move |_, _| match database.load(Ordering::Relaxed) {
+        true => Ok(Duration::ZERO),
+        false => Err("connection refused".into()),
+    };
+    let member = Member::start(&client, options().dead_letter_topic("dead"), work);
+    sleep(120 * SECOND).await;
+    assert!(member.started.lock().len() < 130);
+    let admin = client.admin();
+    let findings = admin.explain_group("g", None).await.unwrap().findings;
+    let causes = Vec::from_iter(findings.iter().map(|finding| &finding.cause));
+    assert_eq!(causes, ["handlers_waiting"]);
+    assert!(findings[0].evidence[0].contains("connection refused"));
+    is_up.store(true, Ordering::Relaxed);
+    await_commits(&client, [25, 25]).await;
+    assert_eq!(
+        admin.explain_group("g", None).await.unwrap().status,
+        "healthy"
+    );
+    assert_eq!(
+        admin
+            .redrive_group("g", &RedriveOptions::default())
+            .await
+            .unwrap()
+            .reopened,
+        0
+    );
+    member.stop().await.unwrap();
+}
+
+#[apply(scenario!)]
+async fn dead_letters_return_to_their_group_alone_once_and_across_a_restart() {
+    let (mut cluster, client) = filled(10).await;
+    cluster.topic("dead", 2, 3).await;
+    let start = |group: &str, fails_below| {
+        let options = ProcessOptions::new(GroupOptions::new(group).topics(["t"]));
+        let work = move |partition, offset| match partition == 0 && offset < fails_below {
+            true => Err(HandlerError::permanent("malformed")),
+            false => Ok(Duration::ZERO),
+        };
+        Member::start(&client, options.dead_letter_topic("dead"), work)
+    };
+    let (member, other) = (start("g", 5), start("h", 5));
+    await_commits(&client, [10, 10]).await;
+    member.stop().await.unwrap();
+    let admin = client.admin();
+    let redrive = async |change: fn(&mut RedriveOptions)| {
+        let mut options = RedriveOptions::default();
+        change(&mut options);
+        admin.redrive_group("g", &options).await.unwrap()
+    };
+    assert_eq!(redrive(|options| options.dry_run = true).await.matched, 5);
+    assert_eq!(
+        redrive(|options| options.offsets = vec![4]).await.reopened,
+        1
+    );
+    assert_eq!(redrive(|_| {}).await.reopened, 4);
+    assert_eq!(redrive(|_| {}).await.reopened, 0);
+    sleep(5 * SECOND).await;
+    assert_eq!(other.started.lock().len(), 20);
+    other.stop().await.unwrap();
+    for broker in 1..=3 {
+        cluster.at_mut(broker).crash(false).await;
+    }
+    cluster.start_all().await;
+    // One original disappears after the redrive, and one fails again.
+    let producer = client.producer(ProducerOptions::default()).await.unwrap();
+    producer
+        .send(ProducerRecord::value("dead", "unrelated"))
+        .await
+        .unwrap()
+        .await
+        .unwrap();
+    let first = TrimTarget {
+        partition: 0,
+        before_offset: Some(1),
+    };
+    admin.trim("t", &[first], false).await.unwrap();
+    let member = start("g", 2);
+    sleep(20 * SECOND).await;
+    assert_eq!(
+        *member.started.lock(),
+        [1, 2, 3, 4].map(|offset| (0, offset))
+    );
+    assert_eq!(
+        admin
+            .describe_group("g", false)
+            .await
+            .unwrap()
+            .reopened_records,
+        0
+    );
+    let listed = redrive(|options| options.dry_run = true).await.selected;
+    let offsets = std::collections::BTreeSet::from_iter(listed.iter().map(|letter| letter.offset));
+    assert_eq!(offsets, [0, 1].into());
+    member.stop().await.unwrap();
+    assert_eq!(redrive(|_| {}).await.stopped.len(), 1);
+    assert_eq!(
+        redrive(|options| options.missing = MissingOriginal::Republish)
+            .await
+            .republished,
+        1
+    );
+    assert_eq!(committed(&client).await, [10, 10]);
 }
 
 #[apply(scenario!)]

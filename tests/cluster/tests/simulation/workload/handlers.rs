@@ -1,7 +1,8 @@
 //! Two processes, which stop and crash, run concurrent handlers over a group. Some attempts fail, and some
-//! records become dead letters.
+//! records become dead letters. The handlers' database has outages. One that affects all keys must cause no
+//! dead letter, and those of one that affects a single key are redriven.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use futures::TryStreamExt;
 use futures::future::join_all;
 use timberline_client::{
     ConsumedRecord, Error, GroupOptions, HandlerError, Position, ProcessOptions, ProducerRecord,
-    Reason,
+    Reason, RedriveOptions,
 };
 use timberline_runtime::sync::Mutex;
 
@@ -20,6 +21,7 @@ const TOPIC: &str = "orders";
 const DEAD_LETTERS: &str = "orders-dead";
 const GROUP: &str = "handlers";
 const KEYS: usize = 5;
+const ATTEMPTS: u32 = 10;
 
 /// Items of partitions.
 type Set<T> = Arc<Mutex<BTreeSet<(i32, T)>>>;
@@ -37,10 +39,27 @@ impl Drop for Occupied {
     }
 }
 
+#[derive(Clone, Copy, Default, PartialEq)]
+enum Database {
+    #[default]
+    Up,
+    Down,
+    DownForKey(usize),
+}
+
+/// A record's failed attempts, and whether one of them was outside an outage of all keys.
+type Failures = BTreeMap<(i32, i64), (u32, bool)>;
+
 /// What the handlers of all processes have done.
 #[derive(Clone, Default)]
 struct Results {
-    /// The offsets that were handled, or rejected as malformed.
+    database: Arc<Mutex<Database>>,
+    failures: Arc<Mutex<Failures>>,
+    /// The offsets that were applied, or rejected as malformed.
+    applied: Set<i64>,
+    /// The offsets that may have become dead letters because of the database.
+    postponed: Set<i64>,
+    /// Both of those.
     handled: Set<i64>,
     /// For each start of a handler: its record, and the lower offsets that were not handled at that time.
     starts: Set<(i64, Vec<i64>)>,
@@ -73,9 +92,19 @@ async fn handle(
         },
     )
     .await;
-    if rand::random_ratio(1, 5) {
-        return Err("the database is busy".into());
+    let (database, position) = (*results.database.lock(), (partition, record.offset));
+    if [Database::Down, Database::DownForKey(key.1)].contains(&database) || rand::random_ratio(1, 5)
+    {
+        let mut failures = results.failures.lock();
+        let (count, is_suspect) = failures.entry(position).or_default();
+        (*count, *is_suspect) = (*count + 1, *is_suspect || database != Database::Down);
+        if *count >= ATTEMPTS && *is_suspect {
+            results.postponed.lock().insert(position);
+            results.handled.lock().insert(position);
+        }
+        return Err("the database is unavailable".into());
     }
+    results.applied.lock().insert(position);
     results.handled.lock().insert((partition, record.offset));
     match is_malformed(number) {
         true => Err(HandlerError::permanent("malformed")),
@@ -92,7 +121,8 @@ async fn process(context: &Context, results: &Results) {
         let options = ProcessOptions::new(group)
             .concurrency(rand::random_range(2..12))
             .buffer_bytes(128 << 10)
-            .max_attempts(u32::MAX)
+            .max_attempts(ATTEMPTS)
+            .retry_backoff_max(Duration::from_millis(200))
             .drain_timeout(Duration::from_secs(1))
             .dead_letter_topic(DEAD_LETTERS);
         let (results, running) = (results.clone(), Set::default());
@@ -108,6 +138,27 @@ async fn process(context: &Context, results: &Results) {
             () = pause(500..=24_000) => {}
         }
         pause(0..=500).await;
+    }
+}
+
+async fn redrive(context: &Context) -> timberline_client::Result<()> {
+    let mut options = RedriveOptions::default();
+    options.reason = Some("database".to_owned());
+    let done = context.admin.redrive_group(GROUP, &options).await?;
+    assert_eq!(done.stopped, [""; 0]);
+    Ok(())
+}
+
+async fn cause_outages(context: &Context, results: &Results) {
+    while context.continues_after(10_000..=20_000).await {
+        *results.database.lock() = match rand::random() {
+            true => Database::Down,
+            false => Database::DownForKey(rand::random_range(0..KEYS)),
+        };
+        pause(1_000..=20_000).await;
+        *results.database.lock() = Database::Up;
+        // The last redrive is repeated until it succeeds.
+        let _ = redrive(context).await;
     }
 }
 
@@ -159,8 +210,29 @@ pub(super) async fn run(context: &Context) {
         },
     );
     let writes = join_all(histories.map(|history| write(context, history)));
+    let work = async {
+        let (_, committed, ()) = tokio::join!(writes, commits, cause_outages(context, &results));
+        retry(
+            "the redriven records are applied",
+            async || -> Attempt<_> {
+                let open = Vec::from_iter(
+                    results
+                        .postponed
+                        .lock()
+                        .difference(&results.applied.lock())
+                        .copied(),
+                );
+                if !open.is_empty() {
+                    redrive(context).await?;
+                }
+                ensure(open.is_empty(), open)
+            },
+        )
+        .await;
+        committed
+    };
     let committed = tokio::select! {
-        (_, committed) = async { tokio::join!(writes, commits) } => committed,
+        committed = work => committed,
         () = process(context, &results) => unreachable!(),
         () = process(context, &results) => unreachable!(),
     };
@@ -190,6 +262,13 @@ pub(super) async fn run(context: &Context) {
                 origin == expected.each_ref().map(|text| Some(text.as_bytes()))
                     && (&copy.key, &copy.value) == (&record.key, &record.value)
             };
+            if results
+                .postponed
+                .lock()
+                .contains(&(record.partition, record.offset))
+            {
+                continue;
+            }
             let is_expected = is_malformed(number(&record.value));
             assert_eq!(
                 dead_letters.iter().any(is_copy),

@@ -185,13 +185,14 @@ pub(super) fn read_committed() -> ConsumerOptions {
         .prefetch_bytes(prefetch_bytes)
         .max_response_bytes(prefetch_bytes.min(1 << 20))
         .isolation(Isolation::ReadCommitted)
-        .offset_reset(OffsetReset::Earliest)
 }
 
 /// A consumer of committed records from the beginning of a partition.
 pub(super) async fn consumer(client: &Client, topic: &str, partition: i32) -> Consumer {
     retry("a consumer starts", async || {
-        let mut consumer = client.consumer(read_committed()).await?;
+        let mut consumer = client
+            .consumer(read_committed().offset_reset(OffsetReset::Earliest))
+            .await?;
         consumer
             .assign(topic, partition, Position::Earliest)
             .await
