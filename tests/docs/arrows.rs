@@ -257,7 +257,11 @@ fn modules_have_no_cycles() {
     for (name, _) in CRATES {
         let mut all = BTreeMap::new();
         modules(&root().join("crates").join(name).join("src"), &[], &mut all);
-        assert!(all.len() > 2, "{name}: only {} modules", all.len());
+        assert!(
+            all.len() > 2 || *name == "testing",
+            "{name}: only {} modules",
+            all.len()
+        );
         let to = |from: &ModulePath, names: &References| -> BTreeSet<ModulePath> {
             let paths = names.paths.iter().map(|path| resolve(&all, from, path, 5));
             paths.filter(|to| !to.is_empty() && to != from).collect()

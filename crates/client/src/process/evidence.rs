@@ -4,6 +4,8 @@
 //!
 //! 1. one has started after the record's previous failure, and has succeeded; or
 //! 2. the newest record that was tried has succeeded, and no outage has ended since this one first failed.
+//!    A record that fails after that success may be a slow victim of an outage, so several later records
+//!    must have started for each of those.
 //!
 //! The first rule cannot hold within one outage. The second lets a poison record fail although no further
 //! records arrive.
@@ -13,6 +15,9 @@ type Tick = u64;
 
 /// The number of successive failures that do not count, from which an outage is assumed.
 const OUTAGE_FAILURES: u32 = 3;
+
+/// The number of later starts that outweigh a failure which no success has followed.
+const STARTS_PER_FAILURE: Tick = 4;
 
 /// The attempts for one record.
 #[derive(Clone, Copy, Debug, Default)]
@@ -30,8 +35,8 @@ pub(super) struct Evidence {
     /// The latest starts of a handler that has succeeded, and of a first attempt that has failed.
     newest_success: Tick,
     newest_first_failure: Tick,
-    /// Whether the newest record that was tried has succeeded.
-    is_working: bool,
+    /// The failed first attempts since the last success of a later record.
+    late_failures: Tick,
     /// The failures since the last success that did not count.
     unexplained: u32,
     outage_began: Option<Tick>,
@@ -47,7 +52,9 @@ impl Evidence {
 
     pub(super) fn on_success(&mut self, attempts: &Attempts) {
         self.newest_success = self.newest_success.max(attempts.started);
-        self.is_working |= attempts.started > self.newest_first_failure;
+        if attempts.started > self.newest_first_failure {
+            self.late_failures = 0;
+        }
         if self
             .outage_began
             .is_some_and(|began| attempts.started > began)
@@ -63,10 +70,12 @@ impl Evidence {
         if is_first {
             attempts.first_failed = self.clock;
             self.newest_first_failure = self.newest_first_failure.max(attempts.started);
-            self.is_working = false;
+            self.late_failures += 1;
         }
         let has_witness = self.newest_success > attempts.last_failed;
-        let is_isolated = self.is_working && attempts.first_failed > self.outage_ended;
+        let is_working = self.newest_success
+            >= self.newest_first_failure + (STARTS_PER_FAILURE * self.late_failures).max(1);
+        let is_isolated = is_working && attempts.first_failed > self.outage_ended;
         attempts.last_failed = self.clock;
         if !is_unavailable && (is_first || has_witness || is_isolated) {
             attempts.counted = attempts.counted.saturating_add(1);

@@ -295,6 +295,21 @@ fn a_success_from_before_an_outage_is_no_evidence() {
 }
 
 #[test]
+fn a_slow_failure_counts_only_if_many_later_records_have_succeeded() {
+    for (records, is_poison) in [(3, false), (10, true)] {
+        let (mut scheduler, mut now) =
+            (Scheduler::new(options().order(Order::None)), Instant::now());
+        (0..records).for_each(|offset| scheduler.on_record(record(0, offset), 1));
+        for job in started(&mut scheduler).into_iter().skip(1) {
+            scheduler.on_task_end(now, job, Outcome::Handled);
+        }
+        scheduler.on_task_end(now, 0, refused());
+        fail_for_an_hour(&mut scheduler, &mut now);
+        assert_eq!(scheduler.is_stopping(), is_poison);
+    }
+}
+
+#[test]
 fn a_redriven_record_waits_for_its_key_and_limits_no_commit() {
     let mut scheduler = Scheduler::new(options().order(Order::Partition));
     scheduler.on_record(record(0, 50), 1);
