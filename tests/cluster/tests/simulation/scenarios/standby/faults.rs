@@ -14,7 +14,7 @@ use timberline_client::{
 use timberline_test_cluster::simulation::{self, elapsed};
 use timberline_test_cluster::*;
 
-use super::region::Region;
+use super::region::{Region, UNSAFE};
 
 const ROUNDS: usize = 3;
 const LONG_LAG: Duration = Duration::from_mins(2);
@@ -260,6 +260,8 @@ async fn roles_change_under_faults() {
         created.await.unwrap();
     }
     super::catch_up(&regions[0], &regions[1]).await;
+    // From then on, the replica cannot lose the topics.
+    tokio::time::sleep(UNSAFE).await;
     let acked = Acknowledged::default();
     let [first, second] = regions
         .each_ref()

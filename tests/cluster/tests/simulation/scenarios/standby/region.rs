@@ -16,7 +16,7 @@ use timberline_test_cluster::simulation::elapsed;
 use timberline_test_cluster::*;
 
 /// The replica can lose the objects that have arrived within this time.
-const UNSAFE: Duration = Duration::from_secs(3);
+pub(super) const UNSAFE: Duration = Duration::from_secs(3);
 
 /// When each object has reached the replica.
 type Arrivals = Rc<RefCell<BTreeMap<PathBuf, Duration>>>;
