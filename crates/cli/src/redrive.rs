@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStringExt;
 use clap::Args;
 use clap_complete::ArgValueCandidates;
 use serde_json::json;
-use timberline_client::{DeadLetter, Error, MissingOriginal, Redrive, RedriveOptions};
+use timberline_client::{DeadLetter, Error, MissingOriginal, Reason, Redrive, RedriveOptions};
 
 use crate::complete::{groups, queues, topics};
 use crate::connect::AdminArgs;
@@ -174,11 +174,11 @@ pub(crate) async fn queue(
 
 pub(crate) async fn group(GroupRedrive { group, args }: GroupRedrive) -> Result<(), Failure> {
     let (admin, options) = (args.common.admin().await?, args.options());
-    report(
-        &args,
-        ("group", &group),
-        &admin.redrive_group(&group, &options).await?,
-    )
+    let done = admin.redrive_group(&group, &options).await.map_err(|error| match error.reason() {
+        Some(Reason::InvalidConfig) => Failure::from(error).next("Run the service with `ProcessOptions::dead_letter_topic`, and check `timberline cluster level`."),
+        _ => error.into(),
+    })?;
+    report(&args, ("group", &group), &done)
 }
 
 fn report(args: &RedriveArgs, (noun, name): (&str, &str), done: &Redrive) -> Result<(), Failure> {

@@ -103,6 +103,14 @@ pub enum Error {
         message: String,
     },
 
+    /// A record's value is not of the expected format or type.
+    #[error("cannot decode the value: {message}")]
+    #[non_exhaustive]
+    Undecodable {
+        /// What is wrong with it.
+        message: String,
+    },
+
     /// The schema registry has rejected a request for a typed record.
     #[error("the schema registry responded to {request} with status {status}: {message}")]
     #[non_exhaustive]

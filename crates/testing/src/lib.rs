@@ -2,9 +2,9 @@
 //!
 //! ```no_run
 //! use timberline_client::NewTopic;
-//! use timberline_testing::{Error, TestBroker};
+//! use timberline_testing::TestBroker;
 //!
-//! async fn test() -> Result<(), Error> {
+//! async fn test() -> Result<(), Box<dyn std::error::Error>> {
 //!     let broker = TestBroker::start().await?;
 //!     let client = broker.client().await?;
 //!     client.admin().create_topic(NewTopic::new("orders", 3)).await?;
@@ -13,6 +13,7 @@
 //! ```
 #![forbid(unsafe_code)]
 
+use std::io::{Error, Result};
 use std::net::SocketAddr;
 use std::thread::JoinHandle;
 
@@ -20,9 +21,6 @@ use timberline_broker::config::{Overrides, ephemeral_settings, load};
 use timberline_broker::{Broker, BrokerConfig};
 use timberline_client::{Client, ClientOptions};
 use tokio::sync::oneshot;
-
-/// Why a broker could not start.
-pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
 #[derive(Debug)]
 struct Addresses {
@@ -45,7 +43,7 @@ impl TestBroker {
     ///
     /// # Errors
     /// The broker cannot create its files or listen on the loopback interface.
-    pub async fn start() -> Result<TestBroker, Error> {
+    pub async fn start() -> Result<TestBroker> {
         TestBroker::start_with(&[]).await
     }
 
@@ -53,7 +51,7 @@ impl TestBroker {
     ///
     /// # Errors
     /// Also an unknown key or an invalid value.
-    pub async fn start_with(settings: &[(&str, &str)]) -> Result<TestBroker, Error> {
+    pub async fn start_with(settings: &[(&str, &str)]) -> Result<TestBroker> {
         let directory = tempfile::Builder::new()
             .prefix("timberline-test-")
             .tempdir()?;
@@ -66,7 +64,7 @@ impl TestBroker {
                 .collect(),
             ..Overrides::default()
         };
-        let config = load(None, [], &overrides)?;
+        let config = load(None, [], &overrides).map_err(Error::other)?;
         let ((ready, started), (stop, stopped)) = (oneshot::channel(), oneshot::channel());
         // The test's runtime may have one thread, or a paused clock.
         let thread = std::thread::Builder::new()
@@ -80,12 +78,12 @@ impl TestBroker {
                     .build()
                 {
                     Ok(runtime) => runtime.block_on(serve(config, ready, stopped)),
-                    Err(error) => drop(ready.send(Err(error.into()))),
+                    Err(error) => drop(ready.send(Err(error))),
                 }
                 drop(directory);
             })?;
         Ok(TestBroker {
-            addresses: started.await??,
+            addresses: started.await.map_err(Error::other)??,
             stop: Some(stop),
             thread: Some(thread),
         })
@@ -127,12 +125,12 @@ const STACK_BYTES: usize = 8 << 20;
 
 async fn serve(
     config: BrokerConfig,
-    ready: oneshot::Sender<Result<Addresses, Error>>,
+    ready: oneshot::Sender<Result<Addresses>>,
     stopped: oneshot::Receiver<()>,
 ) {
     let broker = match Broker::start(config).await {
         Ok(broker) => broker,
-        Err(error) => return drop(ready.send(Err(error.into()))),
+        Err(error) => return drop(ready.send(Err(Error::other(error)))),
     };
     let _ = ready.send(Ok(Addresses {
         grpc: broker.grpc_addr(),

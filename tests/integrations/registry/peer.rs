@@ -13,7 +13,7 @@ use timberline_client::{
 
 const AVRO: &str = r#"{"type": "record", "name": "Order", "fields": [
     {"name": "id", "type": "long"},
-    {"name": "customer", "type": "string"},
+    {"name": "customer", "type": "string", "aliases": ["client"]},
     {"name": "note", "type": ["null", "string"], "default": null}]}"#;
 const PROTOBUF: &str = r#"syntax = "proto3";
 package shop;
@@ -60,7 +60,10 @@ async fn main() -> anyhow::Result<()> {
             match format.decode(&record).await {
                 Ok(order) => println!("{}", serde_json::to_string(&order)?),
                 Err(error) => {
-                    println!("{}", serde_json::json!({"permanent": error.is_permanent()}))
+                    println!(
+                        "{}",
+                        serde_json::json!({"permanent": matches!(error, timberline_client::Error::Undecodable { .. })})
+                    )
                 }
             }
         }

@@ -53,8 +53,8 @@ def registry(cluster: RegistryCluster) -> SchemaRegistryClient:
 
 
 def test_avro_crosses_languages_and_versions(cluster: RegistryCluster, registry: SchemaRegistryClient) -> None:
-    older = AvroSerializer(registry, json.dumps(record("Order", id="int", customer="string")))
-    assert send(producer(cluster), "orders", older({"id": 7, "customer": "bob"}, CONTEXT)) == [None]
+    older = AvroSerializer(registry, json.dumps(record("Order", id="int", client="string")))
+    assert send(producer(cluster), "orders", older({"id": 7, "client": "bob"}, CONTEXT)) == [None]
     rust(cluster, "avro", "write")
     written = [message.value() for message in read(cluster, "orders")[1:]]
     assert [AvroDeserializer(registry)(value, CONTEXT) for value in written] == ORDERS

@@ -1,5 +1,6 @@
 //! The error that an application's handler returns.
 
+use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
 
@@ -52,6 +53,19 @@ impl HandlerError {
         self.kind == Kind::Unavailable
     }
 
+    /// Converts a handler's error. One that `anyhow::bail!` has wrapped keeps its meaning.
+    pub(crate) fn of(error: impl Into<HandlerError> + 'static) -> HandlerError {
+        let wrapper = (&error as &dyn Any).downcast_ref::<anyhow::Error>();
+        let kind = wrapper
+            .and_then(anyhow::Error::downcast_ref::<HandlerError>)
+            .map(|inner| inner.kind);
+        let converted = error.into();
+        HandlerError {
+            kind: kind.unwrap_or(converted.kind),
+            ..converted
+        }
+    }
+
     /// The application's error.
     pub fn get_ref(&self) -> &(dyn std::error::Error + Send + Sync + 'static) {
         &*self.error
@@ -76,5 +90,19 @@ impl fmt::Display for HandlerError {
 impl PartialEq for HandlerError {
     fn eq(&self, other: &HandlerError) -> bool {
         self.to_string() == other.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn anyhow_keeps_the_meaning_of_an_error() {
+        let wrapped = anyhow::anyhow!(HandlerError::permanent("malformed")).context("parsing");
+        let error = HandlerError::of(wrapped);
+        assert!(error.is_permanent());
+        assert_eq!(error.to_string(), "parsing: malformed");
+        assert!(!HandlerError::of(anyhow::anyhow!("refused")).is_permanent());
     }
 }

@@ -64,7 +64,8 @@ impl Client {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<HandlerError> + 'static,
     {
-        let handler: Handler = Arc::new(move |record| handler(record).err_into().boxed());
+        let handler: Handler =
+            Arc::new(move |record| handler(record).map_err(HandlerError::of).boxed());
         let processor = Processor::start(self, options.into(), handler)
             .boxed()
             .await?;
@@ -281,6 +282,7 @@ impl Processor {
             Action::Pause(name) => drop(self.consumer.pause(&name.topic, name.partition)),
             Action::Resume(name) => drop(self.consumer.resume(&name.topic, name.partition)),
             Action::RedriveFinished(name, offset) => self.reports.mark_finished(name, offset),
+            Action::Retrying(retry) => self.reports.set_retry(retry),
             Action::Wait(wait) => self.set_wait(wait),
             Action::Released(name) => {
                 self.reports.abandon(|other, _| *other == name);

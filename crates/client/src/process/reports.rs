@@ -1,5 +1,5 @@
 //! Tells the group's coordinator about waits and dead letters, and fetches the records that a redrive has
-//! returned. A member that does not wait and has no dead-letter topic sends nothing.
+//! returned. A member without failures and without a dead-letter topic sends nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,7 +45,15 @@ enum TakenState {
 #[derive(Default)]
 struct State {
     wait: Option<Wait>,
+    /// A record that keeps failing. It is reported unless the member waits.
+    retry: Option<Wait>,
     taken: BTreeMap<(TopicPartition, i64), Taken>,
+}
+
+impl State {
+    fn failure(&self) -> Option<&Wait> {
+        self.wait.as_ref().or(self.retry.as_ref())
+    }
 }
 
 struct Shared {
@@ -105,6 +113,10 @@ impl Reports {
         before
     }
 
+    pub(super) fn set_retry(&self, retry: Option<Wait>) {
+        self.shared.state.lock().retry = retry;
+    }
+
     pub(super) fn mark_finished(&self, name: TopicPartition, offset: i64) {
         if let Some(taken) = self.shared.state.lock().taken.get_mut(&(name, offset)) {
             taken.state = TakenState::Finished;
@@ -142,7 +154,7 @@ impl Shared {
         let (mut was_waiting, mut has_failed) = (false, false);
         loop {
             let member = membership.borrow_and_update().member_id.clone();
-            let is_waiting = self.state.lock().wait.is_some();
+            let is_waiting = self.state.lock().failure().is_some();
             let is_needed = is_waiting || was_waiting || self.dead_letter_topic.is_some();
             if let Some(member) = member.filter(|_| is_needed) {
                 was_waiting = is_waiting;
@@ -178,7 +190,8 @@ impl Shared {
                 group_id: self.group.clone(),
                 member_id,
                 dead_letter_topic: self.dead_letter_topic.clone().unwrap_or_default(),
-                wait: state.wait.as_ref().map(|wait| v1::HandlerWait {
+                wait: state.failure().map(|wait| v1::HandlerWait {
+                    others_succeed: state.wait.is_none(),
                     duration_ms: wait.since.elapsed().as_millis() as i64,
                     error: wait
                         .error

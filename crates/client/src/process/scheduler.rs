@@ -33,9 +33,12 @@ const HEADER_OVERHEAD_BYTES: usize = 96;
 /// The buffer is divided among at most this many partitions. Smaller shares would cause frequent pauses, each
 /// of which discards prefetched records.
 pub(super) const SHARES_MAX: usize = 32;
-/// While this many records wait for a retry, a further one starts only with each probe. This limits the load on a
+/// While this many records wait for a retry, further ones start only with the probes. This limits the load on a
 /// failing dependency.
 const RETRIES_MAX: usize = 1_000;
+
+/// A record is reported as failing from this attempt on.
+const REPORTED_ATTEMPT: u32 = 4;
 
 /// Identifies one delivery of a record. IDs increase in the order of reading.
 pub(super) type JobId = u64;
@@ -58,9 +61,11 @@ pub(super) enum Action {
     RedriveFinished(TopicPartition, i64),
     /// An attempt has failed during an outage, or the outage is over.
     Wait(Option<Wait>),
+    /// One of the records that keep failing has failed again, or is no longer retried.
+    Retrying(Option<Wait>),
 }
 
-/// An outage of the handler's dependency, with its latest failure.
+/// An outage of the handler's dependency or the retries of a record, with the latest failure.
 #[derive(Clone, Debug)]
 pub(super) struct Wait {
     pub(super) since: Instant,
@@ -74,8 +79,9 @@ struct Probing {
     since: Instant,
     probes: u32,
     next: Instant,
-    /// Whether a record that has not failed yet may start, despite [`RETRIES_MAX`].
-    admits_record: bool,
+    /// How many records that have not failed yet may start, despite [`RETRIES_MAX`]. They find the end of a
+    /// run of poison records.
+    admitted: usize,
 }
 
 /// A record whose last attempt has failed.
@@ -165,6 +171,8 @@ pub(super) struct Scheduler {
     retries: BTreeSet<(Instant, JobId)>,
     evidence: Evidence,
     probing: Option<Probing>,
+    /// The record that is reported as failing, and since when.
+    reported: Option<(JobId, Instant)>,
     drain_deadlines: BTreeSet<(Instant, TopicPartition)>,
     /// The number of tasks, including cancelled ones.
     running: usize,
@@ -197,6 +205,7 @@ impl Scheduler {
             retries: BTreeSet::new(),
             evidence: Evidence::default(),
             probing: None,
+            reported: None,
             drain_deadlines: BTreeSet::new(),
             running: 0,
             bytes: 0,
@@ -222,7 +231,7 @@ impl Scheduler {
                 || self
                     .probing
                     .as_ref()
-                    .is_some_and(|probing| probing.admits_record))
+                    .is_some_and(|probing| probing.admitted > 0))
     }
 
     pub(super) fn is_stopping(&self) -> bool {
@@ -257,8 +266,15 @@ impl Scheduler {
             if let Some(probing) = &mut self.probing {
                 probing.probes = probing.probes.saturating_add(1);
                 probing.next = now + self.options.backoff(probing.probes);
-                probing.admits_record = true;
+                probing.admitted = self.options.concurrency;
             }
+        }
+        if self
+            .reported
+            .take_if(|(id, _)| !self.jobs.contains_key(id))
+            .is_some()
+        {
+            self.actions.push_back(Action::Retrying(None));
         }
         // The failing records have left with their partitions, or have become dead letters.
         if self.probing.is_some() && self.jobs.is_empty() {
@@ -330,7 +346,7 @@ impl Scheduler {
         if is_first {
             self.ready.insert(id);
             if let Some(probing) = &mut self.probing {
-                probing.admits_record = false;
+                probing.admitted = probing.admitted.saturating_sub(1);
             }
         }
         let job = Job {
@@ -394,7 +410,16 @@ impl Scheduler {
             }
             Outcome::HandlerFailed(error) if !is_exhausted && !error.is_permanent() => {
                 self.retry_later(now, &name, id);
-                self.probe_if_outage(now, (&name, offset), error);
+                let failure = Wait {
+                    since: now,
+                    partition: name.clone(),
+                    offset,
+                    error,
+                };
+                if attempts >= REPORTED_ATTEMPT {
+                    self.report_retry(id, &failure);
+                }
+                self.probe_if_outage(now, failure);
             }
             Outcome::HandlerFailed(error) if self.options.dead_letter_topic.is_some() => {
                 let failure = Failure {
@@ -453,24 +478,27 @@ impl Scheduler {
         self.retries.insert((due, id));
     }
 
-    fn probe_if_outage(
-        &mut self,
-        now: Instant,
-        (name, offset): (&TopicPartition, i64),
-        error: HandlerError,
-    ) {
+    fn report_retry(&mut self, id: JobId, failure: &Wait) {
+        let (reported, since) = *self.reported.get_or_insert((id, failure.since));
+        if reported == id {
+            self.actions.push_back(Action::Retrying(Some(Wait {
+                since,
+                ..failure.clone()
+            })));
+        }
+    }
+
+    fn probe_if_outage(&mut self, now: Instant, failure: Wait) {
         if self.evidence.is_outage() {
             let probing = self.probing.get_or_insert_with(|| Probing {
                 since: now,
                 probes: 1,
                 next: now + self.options.retry_backoff,
-                admits_record: false,
+                admitted: 0,
             });
             self.actions.push_back(Action::Wait(Some(Wait {
                 since: probing.since,
-                partition: name.clone(),
-                offset,
-                error,
+                ..failure
             })));
         }
     }

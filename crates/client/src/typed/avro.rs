@@ -1,5 +1,6 @@
 //! Avro through the registry, with serde.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use apache_avro::reader::datum::GenericDatumReader;
@@ -9,11 +10,12 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::registry::{Cache, Reference, Registry, Schema, Unusable, unframe};
 use super::{Conversion, Format, present, undecodable, unencodable};
 use crate::client::Client;
-use crate::error::{Error, HandlerError, Result};
+use crate::error::{Error, Result};
 
 impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Format<T> {
     /// Avro with a schema ID, as Confluent's serializers write it. A [`Schema::Text`] is also the reader's schema,
@@ -36,6 +38,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Format<T> {
             Schema::Latest => None,
         };
         Ok(Format(Arc::new(Avro {
+            aliases: Aliases::of(&schema),
             registry: Registry::new(client, "AVRO", schema),
             reader,
             writers: Cache::default(),
@@ -46,7 +49,76 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Format<T> {
 struct Avro {
     registry: Registry,
     reader: Option<AvroSchema>,
+    aliases: Aliases,
     writers: Cache<u32, Writer>,
+}
+
+/// The reader's name for each alias of a field, by the unqualified name of its record. The library ignores them.
+#[derive(Default)]
+struct Aliases(HashMap<(String, String), String>);
+
+/// Calls `visit` with the unqualified name and the fields of each record in a schema.
+fn each_record(schema: &mut Value, visit: &mut impl FnMut(&str, &mut [Value])) {
+    match schema {
+        Value::Array(items) => items.iter_mut().for_each(|item| each_record(item, visit)),
+        Value::Object(object) => {
+            let name = object
+                .get("name")
+                .and_then(Value::as_str)
+                .unwrap_or_default();
+            let name = name.rsplit('.').next().unwrap_or_default().to_owned();
+            if let Some(Value::Array(fields)) = object.get_mut("fields") {
+                visit(&name, fields);
+            }
+            object
+                .values_mut()
+                .for_each(|value| each_record(value, visit));
+        }
+        _ => {}
+    }
+}
+
+fn text_of(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
+
+impl Aliases {
+    fn of(reader: &Schema) -> Aliases {
+        let mut aliases = Aliases::default();
+        if let Schema::Text(text) = reader {
+            each_record(
+                &mut text.parse().unwrap_or_default(),
+                &mut |record, fields| {
+                    for field in &*fields {
+                        for alias in field["aliases"].as_array().into_iter().flatten() {
+                            aliases.0.insert(
+                                (record.to_owned(), text_of(alias)),
+                                text_of(&field["name"]),
+                            );
+                        }
+                    }
+                },
+            );
+        }
+        aliases
+    }
+
+    /// Gives a writer's fields the reader's names.
+    fn apply(&self, writer: String) -> String {
+        let Some(mut schema) = writer.parse::<Value>().ok().filter(|_| !self.0.is_empty()) else {
+            return writer;
+        };
+        each_record(&mut schema, &mut |record, fields| {
+            let names = Vec::from_iter(fields.iter().map(|field| text_of(&field["name"])));
+            for (field, old) in fields.iter_mut().zip(&names) {
+                let new = self.0.get(&(record.to_owned(), old.clone()));
+                if let Some(new) = new.filter(|new| !names.contains(new)) {
+                    field["name"] = new.as_str().into();
+                }
+            }
+        });
+        schema.to_string()
+    }
 }
 
 /// A registered schema, and those to which it refers. Each of them follows its own references.
@@ -85,8 +157,10 @@ impl Avro {
         let load = async {
             let (found, mut referenced) = (self.registry.schema(id, "").await?, Vec::new());
             self.collect(&found.references, &mut referenced).await?;
-            let texts = referenced.into_iter().map(|(_, text)| text);
-            let parsed = AvroSchema::parse_str_with_list(&found.schema, texts);
+            let texts = referenced
+                .into_iter()
+                .map(|(_, text)| self.aliases.apply(text));
+            let parsed = AvroSchema::parse_str_with_list(&self.aliases.apply(found.schema), texts);
             let (schema, referenced) =
                 parsed.map_err(|error| Unusable::Schema(format!("schema {id}: {error}")))?;
             Ok(Writer { schema, referenced })
@@ -123,7 +197,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Conversion<T> for 
         })
     }
 
-    fn decode<'a>(&'a self, value: Option<&'a [u8]>) -> BoxFuture<'a, Result<T, HandlerError>> {
+    fn decode<'a>(&'a self, value: Option<&'a [u8]>) -> BoxFuture<'a, Result<T>> {
         Box::pin(async move {
             let (id, mut bytes) = unframe(present(value)?)?;
             let writer = self.writer(id).await.map_err(Unusable::for_reading)?;

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{Conversion, Format, present, undecodable, unencodable};
-use crate::error::{HandlerError, Result};
+use crate::error::Result;
 
 impl<T: Serialize + DeserializeOwned + Send + Sync> Format<T> {
     /// Plain JSON, without the schema registry.
@@ -24,7 +24,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync> Conversion<T> for Json {
         Box::pin(async move { Ok(Some(serde_json::to_vec(value).map_err(unencodable)?.into())) })
     }
 
-    fn decode<'a>(&'a self, value: Option<&'a [u8]>) -> BoxFuture<'a, Result<T, HandlerError>> {
+    fn decode<'a>(&'a self, value: Option<&'a [u8]>) -> BoxFuture<'a, Result<T>> {
         Box::pin(async move { serde_json::from_slice(present(value)?).map_err(undecodable) })
     }
 }

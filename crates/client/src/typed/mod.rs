@@ -30,12 +30,12 @@ pub use registry::Schema;
 /// Converts between a type and a record's value, which is `None` for a tombstone.
 trait Conversion<T>: Send + Sync {
     fn encode<'a>(&'a self, topic: &'a str, value: &'a T) -> BoxFuture<'a, Result<Option<Bytes>>>;
-    fn decode<'a>(&'a self, value: Option<&'a [u8]>) -> BoxFuture<'a, Result<T, HandlerError>>;
+    fn decode<'a>(&'a self, value: Option<&'a [u8]>) -> BoxFuture<'a, Result<T>>;
 }
 
-fn present(value: Option<&[u8]>) -> Result<&[u8], HandlerError> {
+fn present(value: Option<&[u8]>) -> Result<&[u8]> {
     value.ok_or_else(|| {
-        HandlerError::permanent("the record has no value; `Format::optional` accepts tombstones")
+        undecodable("the record has no value; `Format::optional` accepts tombstones")
     })
 }
 
@@ -44,8 +44,17 @@ fn unencodable(error: impl fmt::Display) -> Error {
     Error::InvalidRecord { message }
 }
 
-fn undecodable(error: impl fmt::Display) -> HandlerError {
-    HandlerError::permanent(format!("cannot decode the value: {error}"))
+fn undecodable(error: impl fmt::Display) -> Error {
+    let message = error.to_string();
+    Error::Undecodable { message }
+}
+
+/// A missing permission or an outage of the registry must not make every record a dead letter.
+fn blame(error: Error) -> HandlerError {
+    match error {
+        Error::Undecodable { .. } => HandlerError::permanent(error),
+        _ => HandlerError::unavailable(error),
+    }
 }
 
 /// How values of type `T` are stored in records. Clones share their cached schemas. See the
@@ -83,9 +92,8 @@ impl<T: Send + Sync + 'static> Format<T> {
     /// Decodes a record's value. Cancel-safe.
     ///
     /// # Errors
-    /// A [permanent](HandlerError::permanent) error if the record is at fault, and an
-    /// [unavailable](HandlerError::unavailable) one if the registry cannot be asked.
-    pub async fn decode(&self, record: &ConsumedRecord) -> Result<T, HandlerError> {
+    /// [`Error::Undecodable`] if the record is at fault. Any other error means that the registry cannot be asked.
+    pub async fn decode(&self, record: &ConsumedRecord) -> Result<T> {
         self.0.decode(record.value.as_deref()).await
     }
 }
@@ -104,10 +112,7 @@ impl<T: Send + Sync> Conversion<Option<T>> for Optional<T> {
         }
     }
 
-    fn decode<'a>(
-        &'a self,
-        value: Option<&'a [u8]>,
-    ) -> BoxFuture<'a, Result<Option<T>, HandlerError>> {
+    fn decode<'a>(&'a self, value: Option<&'a [u8]>) -> BoxFuture<'a, Result<Option<T>>> {
         match value {
             Some(_) => self
                 .0
@@ -181,10 +186,8 @@ impl Client {
         let decode_and_handle = move |record| {
             let shared = Arc::clone(&shared);
             async move {
-                let value = shared.0.decode(&record).await?;
-                (shared.1)(value, record)
-                    .await
-                    .map_err(Into::<HandlerError>::into)
+                let value = shared.0.decode(&record).await.map_err(blame)?;
+                (shared.1)(value, record).await.map_err(HandlerError::of)
             }
         };
         self.process(options, shutdown, decode_and_handle).await

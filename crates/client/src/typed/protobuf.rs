@@ -13,7 +13,7 @@ use prost_types::{DescriptorProto, FileDescriptorProto};
 use super::registry::{Cache, Registry, Schema, Unusable, unframe};
 use super::{Conversion, Format, present, undecodable, unencodable};
 use crate::client::Client;
-use crate::error::{HandlerError, Result};
+use crate::error::Result;
 
 impl<T: Message + Default + 'static> Format<T> {
     /// Protobuf with a schema ID, as Confluent's serializers write it. `message` is the name of `T` in the
@@ -92,7 +92,7 @@ impl<T: Message + Default + 'static> Conversion<T> for Protobuf {
         })
     }
 
-    fn decode<'a>(&'a self, value: Option<&'a [u8]>) -> BoxFuture<'a, Result<T, HandlerError>> {
+    fn decode<'a>(&'a self, value: Option<&'a [u8]>) -> BoxFuture<'a, Result<T>> {
         Box::pin(async move {
             let (id, mut bytes) = unframe(present(value)?)?;
             let path = self.path(id).await.map_err(Unusable::for_reading)?;

@@ -13,7 +13,7 @@ use tokio::sync::Mutex;
 use super::undecodable;
 use crate::admin::Admin;
 use crate::client::Client;
-use crate::error::{Error, HandlerError, Result};
+use crate::error::{Error, Result};
 
 const NOT_FOUND: u32 = 404;
 /// A cache is emptied when it has this many schemas.
@@ -79,15 +79,14 @@ impl Unusable {
         }
     }
 
-    /// A missing permission or an outage would otherwise make every record a dead letter.
-    pub(super) fn for_reading(self) -> HandlerError {
+    pub(super) fn for_reading(self) -> Error {
         match self {
             Unusable::Call(
                 error @ Error::Registry {
                     status: NOT_FOUND, ..
                 },
             ) => undecodable(error),
-            Unusable::Call(error) => HandlerError::unavailable(error),
+            Unusable::Call(error) => error,
             Unusable::Schema(cause) => undecodable(cause),
         }
     }
@@ -229,7 +228,7 @@ impl Registry {
 }
 
 /// Splits a value into its schema's ID and the rest.
-pub(super) fn unframe(value: &[u8]) -> Result<(u32, &[u8]), HandlerError> {
+pub(super) fn unframe(value: &[u8]) -> Result<(u32, &[u8])> {
     match *value {
         [0, a, b, c, d, ref rest @ ..] => Ok((u32::from_be_bytes([a, b, c, d]), rest)),
         _ => Err(undecodable(

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use timberline_proto::v1::{AffectedPartition, ExplainGroupResponse, GroupFinding};
 
-use super::rules::{DOUBTS, Doubt};
+use super::rules::{DOUBTS, Doubt, is_waiting};
 use super::{Cause, EVENT_WINDOW, Evidence, PartitionEvidence, RESTARTS_MIN, millis};
 use crate::base::activity::{Event, FailedCommit};
 
@@ -216,30 +216,37 @@ impl Evidence {
         )
     }
 
+    /// The last failures of the members that wait, or else of those that retry a record.
+    fn handler_failures(&self, wait_all: bool, partitions: Partitions<'_>) -> Vec<String> {
+        let members = self
+            .members
+            .iter()
+            .filter(|member| is_waiting(member) == wait_all);
+        let failures = members.filter_map(|member| {
+            let wait = member.wait.as_ref().filter(|wait| !wait.topic.is_empty())?;
+            Some(format!(
+                "Member {} last failed at offset {} of {}/{}: {:?}.",
+                member.id, wait.offset, wait.topic, wait.partition, wait.error
+            ))
+        });
+        failures
+            .take(LINES_MAX)
+            .chain(lines(partitions, lag))
+            .collect()
+    }
+
     fn handlers_waiting(&self, partitions: Partitions<'_>) -> Option<GroupFinding> {
-        let waits =
-            (self.members.iter()).filter_map(|member| Some((member, member.wait.as_ref()?)));
-        let (longest, wait) = waits.clone().max_by_key(|(_, wait)| wait.duration_ms)?;
-        let failures = waits
-            .filter(|(_, wait)| !wait.topic.is_empty())
-            .map(|(member, wait)| {
-                format!(
-                    "Member {} last failed at offset {} of {}/{}: {:?}.",
-                    member.id, wait.offset, wait.topic, wait.partition, wait.error
-                )
-            });
-        let summary = format!(
-            "The handlers of client {:?} have failed for {} without a success, so it waits for their dependency.",
-            longest.client_id,
-            span(millis(wait.duration_ms))
-        );
+        let members = self.members.iter().filter(|member| is_waiting(member));
+        let waits = members
+            .filter_map(|member| Some((member.wait.as_ref()?.duration_ms, &member.client_id)));
+        let (duration_ms, client) = waits.max()?;
         Some(finding(
             "handlers_waiting",
-            summary,
-            failures
-                .take(LINES_MAX)
-                .chain(lines(partitions, lag))
-                .collect(),
+            format!(
+                "No handler of client {client:?} has succeeded for {}. It waits for their dependency, or for evidence that the records are at fault.",
+                span(millis(duration_ms))
+            ),
+            self.handler_failures(true, partitions),
             "Restore what the handlers depend on. The group then continues in order, so do not move its offsets. If the record itself is at fault, let the handler return a permanent error for it.",
             command("group lag", &self.group, " --watch"),
         ))
@@ -353,6 +360,15 @@ impl Evidence {
             Cause::AccessDenied => self.access_denied()?,
             Cause::OpenTransaction(producer) => self.open_transaction(producer, partitions),
             Cause::HandlersWaiting => self.handlers_waiting(partitions)?,
+            Cause::HandlerRetries => finding(
+                "handler_retries",
+                format!(
+                    "A record keeps failing while others succeed, and holds back the commits of {names}."
+                ),
+                self.handler_failures(false, partitions),
+                "Correct the cause, or let the handler return a permanent error for such records. Otherwise the record fails after its last attempt.",
+                show_record(partitions[0]),
+            ),
             Cause::CrashLoop => self.crash_loop(partitions),
             Cause::PollTimeout => self.poll_timeout(partitions),
             Cause::DuplicateInstance => self.duplicate_instance()?,

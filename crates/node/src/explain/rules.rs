@@ -8,7 +8,7 @@ use std::time::Duration;
 use timberline_proto::error::Reason;
 use timberline_proto::internal::AccessDenial;
 use timberline_proto::v1::Remedy;
-use timberline_state::groups::core::api::GroupPhase;
+use timberline_state::groups::core::api::{GroupPhase, MemberView};
 
 use self::Cause::*;
 use self::Verdict::{Fine, Is, Restarts, StalledOwner};
@@ -29,6 +29,7 @@ pub(super) enum Cause {
     OpenTransaction(i64),
     PendingOffsets,
     HandlersWaiting,
+    HandlerRetries,
     PollTimeout,
     CrashLoop,
     Rebalances,
@@ -68,6 +69,13 @@ enum Verdict {
     StalledOwner,
 }
 
+pub(super) fn is_waiting(member: &MemberView) -> bool {
+    member
+        .wait
+        .as_ref()
+        .is_some_and(|wait| !wait.others_succeed)
+}
+
 type PartitionRule = (Verdict, fn(&Case<'_>) -> bool);
 type GroupRule = (Cause, fn(&Evidence) -> bool);
 
@@ -85,7 +93,7 @@ const PARTITION_RULES: &[PartitionRule] = &[
     // An open transaction is reported in addition to these causes.
     (Fine, |case| case.partition.position.unread == 0 || case.is_at_transaction()),
     // These need not have caused a delay yet.
-    (Is(HandlersWaiting), |case| case.partition.owner.is_some_and(|owner| case.group.members[owner].wait.is_some())),
+    (Is(HandlersWaiting), |case| case.partition.owner.is_some_and(|owner| is_waiting(&case.group.members[owner]))),
     (Restarts, |case| case.group.cause_of_restarts(case.partition).is_some()),
     (Is(Quota), |case| case.is_throttled()),
     (Is(Unknown), |case| !case.group.lags(case.partition) && case.is_age_uncertain()),
@@ -98,6 +106,7 @@ const PARTITION_RULES: &[PartitionRule] = &[
     (Is(Rebalances), |case| case.group.phase != GroupPhase::Stable),
     (Is(PendingOffsets), |case| case.partition.has_pending_offset),
     (StalledOwner, |case| case.partition.owner.is_some_and(|owner| case.group.is_silent(owner))),
+    (Is(HandlerRetries), |case| case.partition.owner.is_some_and(|owner| case.group.members[owner].wait.is_some())),
     (Is(Unknown), |case| case.group.has_commit_failed() || case.group.may_have_lost_commit(case.partition)),
     (Is(Unknown), |case| case.partition.was_awaited_within(case.group.tolerance(case.partition))),
     // A client that fetches nothing may be unable to reach the leader.
@@ -111,7 +120,7 @@ pub(super) const GROUP_RULES: &[GroupRule] = &[
     (DuplicateInstance, |group| !group.duplicates().is_empty()),
     (RejectedJoin, |group| !group.rejected_joins().is_empty()),
     (HandlersWaiting, |group| {
-        group.members.iter().any(|member| member.wait.is_some())
+        group.members.iter().any(is_waiting)
     }),
     (Rebalances, Evidence::rebalances_repeatedly),
 ];

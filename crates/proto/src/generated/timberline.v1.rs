@@ -6573,7 +6573,7 @@ pub struct ReportHandlersRequest {
     /// level 22, it is not stored.
     #[prost(string, tag = "3")]
     pub dead_letter_topic: ::prost::alloc::string::String,
-    /// Set while the member waits for a dependency of its handlers. Expires after 10 s.
+    /// Set while the member waits for a dependency of its handlers, or retries a record. Expires after 10 s.
     #[prost(message, optional, tag = "4")]
     pub wait: ::core::option::Option<HandlerWait>,
     /// Records that were handled, or have a new dead letter.
@@ -6602,6 +6602,9 @@ pub struct HandlerWait {
     pub partition: i32,
     #[prost(int64, tag = "5")]
     pub offset: i64,
+    /// Only that record waits, for its next attempt.
+    #[prost(bool, tag = "6")]
+    pub others_succeed: bool,
 }
 /// A record that a redrive has returned to a consumer group, and the position of its dead letter.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

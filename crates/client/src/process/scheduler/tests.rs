@@ -88,7 +88,7 @@ impl Model {
                 Action::LimitCommits(name, limit) => self.source(&name).limit = limit,
                 Action::Pause(name) => self.source(&name).is_paused = true,
                 Action::Resume(name) => self.source(&name).is_paused = false,
-                Action::Wait(_) => {}
+                Action::Wait(_) | Action::Retrying(_) => {}
                 Action::RedriveFinished(..) => panic!("nothing was redriven"),
                 Action::Released(name) => self.source(&name).reassign(),
             }
@@ -307,6 +307,28 @@ fn a_slow_failure_counts_only_if_many_later_records_have_succeeded() {
         fail_for_an_hour(&mut scheduler, &mut now);
         assert_eq!(scheduler.is_stopping(), is_poison);
     }
+}
+
+#[test]
+fn the_probes_get_past_a_long_run_of_poison_records() {
+    let options = options().order(Order::None).buffer_bytes(64 << 20);
+    let (mut scheduler, began, mut offset) = (Scheduler::new(options), Instant::now(), 0);
+    let mut now = began;
+    while offset < 1_500 {
+        now = scheduler
+            .next_wake()
+            .filter(|_| !scheduler.wants_record())
+            .unwrap_or(now);
+        scheduler.tick(now);
+        if scheduler.wants_record() {
+            scheduler.on_record(record(0, offset), 1);
+            offset += 1;
+        }
+        for job in started(&mut scheduler) {
+            scheduler.on_task_end(now, job, refused());
+        }
+    }
+    assert!(now - began < Duration::from_mins(1), "{:?}", now - began);
 }
 
 #[test]

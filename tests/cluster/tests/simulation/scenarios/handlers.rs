@@ -290,6 +290,24 @@ async fn an_outage_is_explained_and_outlasted_without_a_dead_letter() {
 }
 
 #[apply(scenario!)]
+async fn a_record_that_keeps_failing_is_explained() {
+    let (_cluster, client) = filled(10).await;
+    let _member = Member::start(&client, options().max_attempts(100), fails_at_three);
+    sleep(60 * SECOND).await;
+    let findings = client
+        .admin()
+        .explain_group("g", None)
+        .await
+        .unwrap()
+        .findings;
+    assert_eq!(
+        (findings.len(), &*findings[0].cause),
+        (1, "handler_retries")
+    );
+    assert!(findings[0].evidence[0].contains(r#"offset 3 of t/0: "refused""#));
+}
+
+#[apply(scenario!)]
 async fn dead_letters_return_to_their_group_alone_once_and_across_a_restart() {
     let (mut cluster, client) = filled(10).await;
     cluster.topic("dead", 2, 3).await;
