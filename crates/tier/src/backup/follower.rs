@@ -16,6 +16,7 @@ use crate::error::{Error, Result};
 /// A failover tries this many of the points that may be unreadable, all at once and for this time.
 const PROBES_MAX: usize = 32;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+const PROBE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Verifies each object of a cluster's points once. Only a new follower notices that one has gone.
 pub struct Follower {
@@ -55,14 +56,15 @@ impl Follower {
     }
 
     /// Like [`Follower::find`], after the loss of a region. A store that takes `delay_ms` to copy an object
-    /// there may list the newer ones, but fail to read them.
+    /// there may list the newer ones, but fail to read them. The points up to `durable_ms` are known to have
+    /// been copied, so no error of the store gives them up.
     ///
     /// # Errors
     /// The store's error, except for a point that may have such objects.
     pub async fn find_surviving(
         archive: &Archive,
         numbers: RangeInclusive<u64>,
-        delay_ms: i64,
+        (delay_ms, durable_ms): (i64, Option<i64>),
     ) -> Result<(Option<PointInfo>, Option<String>)> {
         let (mut follower, first) = (Follower::new(archive), *numbers.start());
         let mut points = archive.points_from(first).await?;
@@ -76,7 +78,8 @@ impl Follower {
         let safe = points
             .partition_point(|point| point.time_ms < from_ms)
             .saturating_sub(1);
-        let doubtful = points.split_off(safe);
+        let durable = points.partition_point(|point| Some(point.time_ms) <= durable_ms);
+        let doubtful = points.split_off(safe.max(durable));
         let mut doubtful = Vec::from_iter(
             doubtful
                 .into_iter()
@@ -85,21 +88,26 @@ impl Follower {
         );
         let step = doubtful.len().div_ceil(PROBES_MAX).max(1);
         doubtful = doubtful.into_iter().step_by(step).collect();
-        let probe = |id: &PointId| {
-            tokio::time::timeout(
-                PROBE_TIMEOUT,
-                follower.inventory.check(*id, &|_| true, true),
-            )
+        let inventory = &follower.inventory;
+        let probe = |&id: &PointId| {
+            tokio::time::timeout(PROBE_TIMEOUT, async move {
+                // An error may be transient.
+                loop {
+                    match inventory.check(id, &|_| true, true).await {
+                        Ok(checked) => return checked,
+                        Err(_) => tokio::time::sleep(PROBE_RETRY_DELAY).await,
+                    }
+                }
+            })
         };
         let (mut probes, mut lacking) =
             (FuturesOrdered::from_iter(doubtful.iter().map(probe)), None);
         for id in &doubtful {
             let what = match probes.next().await {
-                Some(Ok(Ok((point, losses)))) => match losses.into_iter().next() {
+                Some(Ok((point, losses))) => match losses.into_iter().next() {
                     Some(loss) => loss.what,
                     None => return Ok((point.map(|point| point.info), lacking)),
                 },
-                Some(Ok(Err(error))) => error.to_string(),
                 Some(Err(_)) | None => "the store does not return its objects".to_owned(),
             };
             lacking.get_or_insert_with(|| format!("{} is incomplete: {what}", id.describe()));

@@ -179,7 +179,12 @@ pub(super) async fn choose(
         archive_of(backup, &peer)?,
         backup.settings.replication_delay.0 as i64,
     );
-    let found = Follower::find_surviving(&archive, numbers, delay_ms).await;
+    let now_ms = backup.replicas.clock.now_ms();
+    let durable_ms = backup
+        .standby
+        .known(role)
+        .safe_ms(now_ms, delay_ms.unsigned_abs());
+    let found = Follower::find_surviving(&archive, numbers, (delay_ms, durable_ms)).await;
     let (found, lacking) = found.map_err(|error| from_tier(&error))?;
     let mut notes = Vec::from_iter(lacking.iter().map(|what| format!("the later {what}")));
     let table = backup.replicas.metadata.table();
