@@ -48,10 +48,24 @@ pub(super) async fn round(backup: &Backup, role: &pb::ClusterRole) {
 }
 
 async fn update_handovers(backup: &Backup, role: &pb::ClusterRole) -> Result<(), ApiError> {
-    let (metadata, published) = (
-        &backup.replicas.metadata,
-        backup.standby.known(role).published.clone(),
-    );
+    let (metadata, now_ms) = (&backup.replicas.metadata, backup.replicas.clock.now_ms());
+    let (mut published, has_durable_point) = {
+        let (known, delay) = (
+            backup.standby.known(role),
+            backup.settings.replication_delay,
+        );
+        let found = known.verified.and(known.found_ms.front());
+        let is_durable = found.is_some_and(|(found_ms, _)| found_ms + delay.0 as i64 <= now_ms);
+        (known.published.clone(), is_durable)
+    };
+    // Until then, a failover may have to return to the handover.
+    if role::mode(role).follows()
+        && !has_durable_point
+        && !metadata.table().backup().handovers().is_empty()
+        && let Some(published) = &mut published
+    {
+        published.is_independent = false;
+    }
     let update = |table: &Table| handovers::update(table, cluster_id(backup), published.as_ref());
     if update(&metadata.table()).is_none() {
         return Ok(());
