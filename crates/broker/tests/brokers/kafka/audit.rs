@@ -25,7 +25,7 @@ const READING: [&str; 10] = [
     "ClusterInfo",
     "Watch",
 ];
-const UNAUDITED_GRPC: [&str; 18] = [
+const UNAUDITED_GRPC: [&str; 19] = [
     // These consist of other calls, which are audited if they are changes.
     "EnableDelays",
     "CreateQueue",
@@ -44,6 +44,7 @@ const UNAUDITED_GRPC: [&str; 18] = [
     "Consume",
     "Receive",
     "Acknowledge",
+    "ReportHandlers",
     "VerifyTier",
     "VerifyRestorePoint",
 ];

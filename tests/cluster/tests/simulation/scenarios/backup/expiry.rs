@@ -121,10 +121,9 @@ async fn discarding_the_points_frees_all_that_no_pin_keeps() {
     }];
     site.admin.trim("pinned", &all, false).await.unwrap();
     assert!(site.objects(".seg").len() > kept.len() + 2);
-    assert_eq!(
-        site.admin.discard_restore_points().await.unwrap(),
-        std::slice::from_ref(&point)
-    );
+    let remaining = site.admin.discard_restore_points().await.unwrap();
+    let remaining = Vec::from_iter(remaining.iter().map(|at| (at.number, at.pinned)));
+    assert_eq!(remaining, [(point.number, true)]);
     let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
     loop {
         let (segments, points) = (site.objects(".seg"), site.objects(".point"));
