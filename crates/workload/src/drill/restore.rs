@@ -174,7 +174,8 @@ pub(super) async fn finish(
     state: &State,
     findings: &mut Vec<String>,
 ) -> Result<u64> {
-    let is_done = || async { Ok((offsets(client).await? == state.written).then_some(())) };
+    let is_done =
+        || async { Ok((offsets(client, partitions).await? == state.written).then_some(())) };
     tokio::select! {
         ended = process(client, partitions, state) => ended,
         done = until("the pipeline has not caught up", TIMEOUT, is_done) => done,
@@ -276,9 +277,33 @@ pub(super) async fn await_restore(client: &Client, until_copied: bool) -> Result
     until("the restore has not finished", TIMEOUT, is_done).await
 }
 
+/// A runtime whose tasks end when it is dropped, as those of a killed process do.
+struct Application(Option<tokio::runtime::Runtime>);
+
+impl Drop for Application {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
 /// Writes input records, each with its number in the partition and the time, until it is dropped.
 pub(super) async fn feed(client: &Client, partitions: i32, state: &State) -> Result<()> {
-    let producer = client.producer(ProducerOptions::default()).await?;
+    // A dropped producer would deliver its last records as soon as this cluster is the primary again.
+    let failed = |error: &dyn std::fmt::Display| {
+        Error::Invalid(format!("cannot start the producer: {error}"))
+    };
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = builder
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .map_err(|error| failed(&error))?;
+    let own = client.clone();
+    let producer = runtime.spawn(async move { own.producer(ProducerOptions::default()).await });
+    let _application = Application(Some(runtime));
+    let producer = producer.await.map_err(|error| failed(&error))??;
     let mut written = state.written.clone();
     for partition in (0..partitions).cycle() {
         let number = written.entry(partition).or_default();
@@ -334,16 +359,32 @@ pub(super) async fn process(client: &Client, partitions: i32, state: &State) -> 
     }
 }
 
-/// The group's offsets, omitting zeros.
-async fn offsets(client: &Client) -> Result<BTreeMap<i32, u64>> {
+/// The numbers of input records before the group's offsets, omitting zeros. A failover skips offsets.
+async fn offsets(client: &Client, partitions: i32) -> Result<BTreeMap<i32, u64>> {
     let group = match client.admin().describe_group(GROUP, true).await {
         Err(error) if error.reason() == Some(Reason::UnknownGroup) => return Ok(BTreeMap::new()),
         group => group?,
     };
-    let committed = group.partitions.into_iter();
-    let committed =
-        committed.filter_map(|entry| Some((entry.partition, entry.committed?.unsigned_abs())));
-    Ok(committed.filter(|(_, offset)| *offset > 0).collect())
+    let offsets = group.partitions.into_iter();
+    let offsets =
+        BTreeMap::from_iter(offsets.filter_map(|entry| Some((entry.partition, entry.committed?))));
+    let mut counts = BTreeMap::new();
+    let start = timberline_client::Position::Earliest;
+    let mut input = client.read_to_end(INPUT, start, committed()).await?;
+    while let Some(record) = input.recv().await? {
+        if Some(&record.offset) < offsets.get(&record.partition) {
+            *counts.entry(record.partition).or_default() += 1;
+        }
+    }
+    // An offset beyond the end matches no count.
+    for (partition, end) in
+        (0..).zip(super::tail::ends_of(client, INPUT, partitions as usize).await?)
+    {
+        if offsets.get(&partition) > Some(&end) {
+            counts.insert(partition, u64::MAX);
+        }
+    }
+    Ok(counts)
 }
 
 /// Reads everything while no client is running, and records where it does not agree.
@@ -358,7 +399,7 @@ pub(super) async fn check(
     );
     let (counts, offsets) = (
         read_back(client, COUNTS, partitions).await?,
-        offsets(client).await?,
+        offsets(client, partitions).await?,
     );
     let mut state = State::default();
     for (partition, input) in input {
