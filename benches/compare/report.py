@@ -1,12 +1,22 @@
 """Formats the results as Markdown tables and as a chart."""
 
+from collections.abc import Iterator
 from html import escape
-from statistics import median
+from statistics import geometric_mean, median
 
 # The samples of each measure, workload and system.
 Results = dict[str, dict[str, dict[str, list[float]]]]
+Sample = dict[str, float]
+Samples = Iterator[tuple[str, Sample]]
 
 THROUGHPUT = "Throughput, MB/s"
+RATE = "Operations per second"
+DURATION = "Duration, ms"
+MEDIAN = "Median, ms"
+P99 = "p99, ms"
+CPU = "Broker CPU per record or operation, µs"
+# A workload is judged by the first of these that it has.
+FIGURES = (THROUGHPUT, RATE, DURATION, "Acknowledgement, median, ms")
 COLORS = {"Timberline": "#1b7f5c", "Kafka, synced": "#6b7280", "Timberline, cached": "#7cc7ab", "Kafka, not synced": "#c3c8d0"}
 
 
@@ -25,6 +35,24 @@ def tables(results: Results, systems: list[str]) -> str:
         lines += [f"| {name} | {' | '.join(cell(row.get(system, [])) for system in systems)} |" for name, row in workloads.items()]
         lines.append("")
     return "\n".join(lines)
+
+
+def ratio(results: Results, measure: str, row: str, system: str, reference: str) -> float | None:
+    """Returns how many times better the system is than the reference, if both were measured."""
+    samples = results.get(measure, {}).get(row, {})
+    if not all(min(samples.get(name, [0])) > 0 for name in (system, reference)):
+        return None
+    quotient = geometric_mean(samples[system]) / geometric_mean(samples[reference])
+    return quotient if measure in (THROUGHPUT, RATE) else 1 / quotient
+
+
+def ratios(results: Results, system: str, reference: str) -> str:
+    """Returns a table of all workloads that both systems ran, worst first."""
+    figures = {row: measure for measure in reversed(FIGURES) for row in results.get(measure, {})}
+    rows = {row: [ratio(results, measure, row, system, reference) for measure in (figure, P99, CPU)] for row, figure in figures.items()}
+    ranked = sorted((found, row) for row, (found, *_) in rows.items() if found)
+    lines = [f"| {row} | {' | '.join(f'{value:.2f}' if value else '' for value in rows[row])} |" for _, row in ranked]
+    return "\n".join([f"| {system} against {reference} | Result | p99 | CPU time |", "|---|---|---|---|", *lines, ""]) if lines else ""
 
 
 def chart(results: Results) -> str:

@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -32,6 +33,7 @@ class Cluster:
     # Returns the new process IDs. The kernel does not evict pages that a process has mapped.
     restart: Callable[[], list[int]] | None = None
     caches_writes: bool = False
+    uses_grpc: bool = False
 
     def cpu_seconds(self) -> float:
         stats = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self.pids)
@@ -78,7 +80,10 @@ def timberline(binary: Path, has_backup: bool, work: Path, brokers: int, disks: 
     port, keys = free_port(), work / "certificates"
     env = {"TIMBERLINE_DEV_DIR": work / "cluster", "XDG_STATE_HOME": work / "state"}
     tls = ["kafka=optional", "client_certificates=false", f"certificate_file={keys}/broker.pem", f"key_file={keys}/broker.key"]
-    options = [f"--set=tls.{key}" for key in tls] + (["--tier", "--set=backup.interval=10s"] if has_backup else [])
+    # As for Kafka, a group's first rebalance is not delayed.
+    settings = ["kafka.first_rebalance_delay=0ms", *(["log.housekeeping_interval=200ms"] if "BENCH_COMPACTS" in os.environ else [])]
+    options = [f"--set={key}" for key in (*settings, *(f"tls.{key}" for key in tls))]
+    options += ["--tier", "--set=backup.interval=10s"] if has_backup else []
 
     def pids() -> list[int]:
         return [broker["pid"] for broker in json.loads(output(binary, "dev", "status", "-o", "json", **env))["brokers"]]
@@ -106,22 +111,28 @@ def cached_timberline(binary: Path, work: Path, brokers: int, disks: list[Path])
 
 
 @contextmanager
+def grpc_timberline(binary: Path, work: Path, brokers: int, disks: list[Path]) -> Iterator[Cluster]:
+    with timberline(binary, False, work, brokers, disks) as cluster:
+        cluster.uses_grpc = True
+        yield cluster
+
+
+@contextmanager
 def kafka(synced: bool, work: Path, brokers: int, disks: list[Path]) -> Iterator[Cluster]:
-    """Only a single broker has a TLS listener."""
-    port, keys = free_port(), work / "certificates"
-    address, tls_address = f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}"
+    port, tls_port, keys = free_port(), free_port(), work / "certificates"
+    address, tls_address = f"127.0.0.1:{port}", f"127.0.0.1:{tls_port}"
+    (keys / "store.pem").write_text((keys / "broker.key").read_text() + (keys / "broker.pem").read_text())
     env = {"KAFKA_HOME": work / "kafka", "KAFKA_PORT": port, "KAFKA_HEAP": "1g", "KAFKA_FLUSH": int(synced)}
-    if brokers == 1:
-        (keys / "store.pem").write_text((keys / "broker.key").read_text() + (keys / "broker.pem").read_text())
-        listeners = f"PLAINTEXT://{address},SSL://{tls_address}"
-        env["KAFKA_PROPS"] = (
-            f"listeners={listeners},CONTROLLER://127.0.0.1:{port + 3};advertised.listeners={listeners};"
-            "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SSL:SSL,CONTROLLER:PLAINTEXT;"
-            f"ssl.keystore.type=PEM;ssl.keystore.location={keys}/store.pem"
-        )
+    env |= {"KAFKA_TLS_PORT": tls_port, "KAFKA_PROPS": f"ssl.keystore.type=PEM;ssl.keystore.location={keys}/store.pem"}
+    if "BENCH_COMPACTS" in os.environ:
+        env["KAFKA_PROPS"] = f"{env['KAFKA_PROPS']};log.cleaner.backoff.ms=200"
     link(work / "kafka/data/{}", disks)
     try:
         output(KAFKA, "up", brokers, **env)
         yield Cluster(disks or [work / "kafka/data"], [int(pid) for pid in output(KAFKA, "pids", **env).split()], address, tls_address)
     finally:
+        threads = [thread for pid in output(KAFKA, "pids", **env).split() for thread in Path(f"/proc/{pid}/task").glob("*/fd")]
         output(KAFKA, "down", **env)
+        # A thread that waits for the disk outlives the signal, and keeps its volume busy.
+        while any(next(thread.glob("*"), None) for thread in threads):
+            time.sleep(0.05)

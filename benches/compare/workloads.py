@@ -6,11 +6,11 @@ import resource
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from report import THROUGHPUT
+from report import CPU, THROUGHPUT, Sample, Samples
 from systems import KAFKA, ROOT, Cluster, bytes_read_from_disk, output
 
 from tests.common.volumes import Volume
@@ -19,7 +19,6 @@ HERE = Path(__file__).resolve().parent
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
 BINARY = Path(os.environ.get("TIMBERLINE", TARGET / "release/timberline"))
 RECORD_BYTES = 1024
-GRPC_RECORDS_PER_S = 300_000
 PACED = ("-topic", "live", "-rate", 10_000)
 SMALL_BATCH_BYTES = 16_384
 # franz-go has up to four requests in flight, each with one batch for each partition.
@@ -33,9 +32,6 @@ LATENCIES = {
     "end_to_end_p50_ms": "End to end, median, ms",
     "end_to_end_p99_ms": "End to end, p99, ms",
 }
-
-Sample = dict[str, float]
-Samples = Iterator[tuple[str, Sample]]
 
 
 def children_cpu_seconds() -> float:
@@ -104,7 +100,7 @@ class Load:
                 sample[THROUGHPUT] *= (ended - began) / elapsed
             sample["Device bytes per byte"] = device_bytes / result.get("bytes", self.records * RECORD_BYTES)
             sample["Device operations per second"] = operations / elapsed
-        return sample | {"Broker CPU per record, µs": cpu_s * 1e6 / self.records}
+        return sample | {CPU: cpu_s * 1e6 / self.records}
 
     def evict(self) -> None:
         self.cluster.evict()
@@ -187,25 +183,11 @@ def clients(load: Load) -> Samples:
     cluster, work = load.cluster, load.work
     if len(cluster.pids) != 1:
         return
-    tls = load.go("-brokers", cluster.tls_address, "-ca", work / "certificates/ca.pem")
-    output(*tls, "-for", "3s")
-    yield "TLS", load.measure(*tls)
     java = ["java", "-cp", f"{output(KAFKA, 'classpath')}:{work}", "Load"]
     python = [TARGET / "kafka/librdkafka/bin/python", HERE / "load.py"]
     for name, client in (("Java defaults", java), ("librdkafka defaults", python)):
         os.sync()
         yield name, load.measure(*client, cluster.address, "load", load.seconds)
-
-
-def shapes(load: Load) -> Samples:
-    if len(load.cluster.pids) != 1:
-        return
-    yield "100-byte records", load.measure(*load.go("-size", 100))
-    load.create("wide", 1000)
-    wide = load.go("-topic", "wide", "-batch", SMALL_BATCH_BYTES)
-    output(*wide, "-for", "2s")
-    os.sync()
-    yield "1,000 partitions", load.measure(*wide)
 
 
 def partitions(load: Load) -> Samples:
@@ -219,15 +201,4 @@ def partitions(load: Load) -> Samples:
         yield f"{count:,} partitions, 1 MB batches", load.measure(*command)
 
 
-def grpc(load: Load) -> Samples:
-    if not load.cluster.grpc_address:
-        return
-    load.create("grpc")
-    common = ["grpc", "--records", GRPC_RECORDS_PER_S * load.seconds, "--bootstrap", load.cluster.grpc_address, "-o", "json"]
-    for action, options in (("produce", ["--size", RECORD_BYTES]), ("consume", [])):
-        yield f"gRPC {action}", {THROUGHPUT: json.loads(output(BINARY, "bench", action, *common, *options))["mb_per_second"]}
-
-
-GROUPS: dict[str, Callable[[Load], Samples]] = {
-    group.__name__: group for group in (latency, large, small, keyed, cold, clients, shapes, partitions, grpc)
-}
+GROUPS: dict[str, Callable[[Load], Samples]] = {group.__name__: group for group in (latency, large, small, keyed, cold, clients, partitions)}
