@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use tempfile::TempDir;
+use timberline_client::GroupState;
 use tokio_postgres::NoTls;
 
 use crate::harness::{Broker, Load, Process, kill_alternately, pause, wait_for};
@@ -107,6 +108,13 @@ async fn every_record_is_in_postgres_once_although_sinks_are_killed() {
     };
     wait_for("all records", || {
         (number("SELECT count(DISTINCT value) FROM records") >= sent).then_some(())
+    });
+    // A sink that is stopped before it has rejoined reports that it was fenced.
+    let admin = broker.client().await.admin();
+    wait_for("both sinks are members", || {
+        let group = admin.describe_group("sink-postgres", false);
+        let group = tokio::task::block_in_place(|| runtime.block_on(group)).ok()?;
+        (group.members.len() == 2 && group.state == GroupState::Stable).then_some(())
     });
     for sink in sinks {
         sink.stop();

@@ -170,6 +170,11 @@ async fn an_offline_broker_is_named_by_dry_runs_and_operations() {
         .await
         .unwrap();
     assert_eq!(admin.list_operations(true).await.unwrap().len(), 1);
+    until("broker 4 is to get a replica", async || {
+        let topic = admin.describe_topic("single").await.ok()?.topic;
+        topic.partitions[0].adding.contains(&4).then_some(())
+    })
+    .await;
     cluster.at_mut(4).crash(false).await;
     let change = until("the obstacle", async || {
         let operation = admin.list_operations(false).await.ok()?.pop()?;
