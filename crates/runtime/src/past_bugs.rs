@@ -20,6 +20,8 @@ pub enum PastBug {
     EvictUncompacted,
     /// Of `NoTrimWhenFull`, only that a trim waits behind records which no majority can store.
     BlockedTrim,
+    /// A deposed coordinator answers reads from its own state. No release had this bug.
+    UnconfirmedCoordinator,
 }
 
 impl PastBug {

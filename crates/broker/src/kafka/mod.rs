@@ -28,6 +28,7 @@ mod groups;
 mod joining;
 mod listeners;
 mod listing;
+mod lists;
 mod login;
 mod offsets;
 mod produce;

@@ -11,6 +11,7 @@ use timberline_proto::v1::{
 use super::cluster::named;
 use super::response::HandlerResult;
 use super::{Client, error};
+use crate::kafka::lists::{change_each, read_each};
 
 /// The `read_committed` isolation level.
 const READ_COMMITTED: i8 = 1;
@@ -40,6 +41,9 @@ fn is_known(time: i64, version: i16) -> bool {
 
 /// The error for a client whose leader epoch is not the current one.
 fn epoch_mismatch(client: &Client, topic: &str, partition: i32, known: i32) -> Option<Code> {
+    if known < 0 {
+        return None;
+    }
     let epoch = client.session.leader_epoch(topic, partition)?;
     error::leader_epoch_code(known, epoch)
 }
@@ -149,7 +153,7 @@ pub(super) async fn for_epoch(
     _: i16,
 ) -> HandlerResult<offset_for_leader_epoch::Response> {
     let mut response = offset_for_leader_epoch::Response::default();
-    for topic in request.topics {
+    let results = read_each(request.topics, |topic| async move {
         let lookups = topic.partitions.iter().map(|wanted| {
             let (number, epoch) = (wanted.partition, wanted.leader_epoch);
             client.session.end_of_epoch(&topic.topic, number, epoch)
@@ -181,13 +185,12 @@ pub(super) async fn for_epoch(
             }
             partitions.push(entry);
         }
-        response
-            .topics
-            .push(offset_for_leader_epoch::OffsetForLeaderTopicResult {
-                topic: topic.topic,
-                partitions,
-            });
-    }
+        offset_for_leader_epoch::OffsetForLeaderTopicResult {
+            topic: topic.topic,
+            partitions,
+        }
+    });
+    response.topics = results.await;
     Ok(response)
 }
 
@@ -197,51 +200,54 @@ pub(super) async fn delete_records(
     _: i16,
 ) -> HandlerResult<delete_records::Response> {
     let mut response = delete_records::Response::default();
-    for topic in request.topics {
-        let partitions = topic.partitions.iter().map(|entry| TrimPartition {
-            partition: entry.partition_index,
-            // -1 deletes all records.
-            before_offset: (entry.offset != -1).then_some(entry.offset),
-        });
-        // As in Kafka, records cannot be deleted from a topic whose only cleanup policy is
-        // compaction. Other errors take precedence.
-        let is_protected = client.session.is_compact_only(&topic.name);
-        let trim = TrimTopicRequest {
-            validate_only: is_protected,
-            topic: Some(named(&topic.name)),
-            partitions: partitions.collect(),
-            ..TrimTopicRequest::default()
-        };
-        let trimmed = client.session.call(trim).await;
-        let partitions = topic.partitions.iter().enumerate().map(|(at, entry)| {
-            let result = trimmed.as_ref().map(|done| done.results.get(at));
-            let (code, start) = match result {
-                Ok(Some(result)) => {
-                    let cause = result.error.as_ref().map(ApiError::from_item);
-                    let code = cause.map_or(Code::None, |cause| error::code(&cause));
-                    (code, result.log_start_offset)
-                }
-                Ok(None) => (Code::UnknownServerError, -1),
-                Err(cause) => (error::code(cause), -1),
+    let results = change_each(
+        request.topics,
+        |topic| topic.name.clone(),
+        |topic| async move {
+            let partitions = topic.partitions.iter().map(|entry| TrimPartition {
+                partition: entry.partition_index,
+                // -1 deletes all records.
+                before_offset: (entry.offset != -1).then_some(entry.offset),
+            });
+            // As in Kafka, records cannot be deleted from a topic whose only cleanup policy is
+            // compaction. Other errors take precedence.
+            let is_protected = client.session.is_compact_only(&topic.name);
+            let trim = TrimTopicRequest {
+                validate_only: is_protected,
+                topic: Some(named(&topic.name)),
+                partitions: partitions.collect(),
+                ..TrimTopicRequest::default()
             };
-            let code = match code {
-                Code::None | Code::OffsetOutOfRange if is_protected => Code::PolicyViolation,
-                code => code,
-            }
-            .number();
-            delete_records::DeleteRecordsPartitionResult {
-                partition_index: entry.partition_index,
-                low_watermark: if code == 0 { start } else { -1 },
-                error_code: code,
-            }
-        });
-        let partitions = partitions.collect();
-        response
-            .topics
-            .push(delete_records::DeleteRecordsTopicResult {
+            let trimmed = client.session.call(trim).await;
+            let partitions = topic.partitions.iter().enumerate().map(|(at, entry)| {
+                let result = trimmed.as_ref().map(|done| done.results.get(at));
+                let (code, start) = match result {
+                    Ok(Some(result)) => {
+                        let cause = result.error.as_ref().map(ApiError::from_item);
+                        let code = cause.map_or(Code::None, |cause| error::code(&cause));
+                        (code, result.log_start_offset)
+                    }
+                    Ok(None) => (Code::UnknownServerError, -1),
+                    Err(cause) => (error::code(cause), -1),
+                };
+                let code = match code {
+                    Code::None | Code::OffsetOutOfRange if is_protected => Code::PolicyViolation,
+                    code => code,
+                }
+                .number();
+                delete_records::DeleteRecordsPartitionResult {
+                    partition_index: entry.partition_index,
+                    low_watermark: if code == 0 { start } else { -1 },
+                    error_code: code,
+                }
+            });
+            let partitions = partitions.collect();
+            delete_records::DeleteRecordsTopicResult {
                 name: topic.name,
                 partitions,
-            });
-    }
+            }
+        },
+    );
+    response.topics = results.await;
     Ok(response)
 }

@@ -54,7 +54,8 @@ impl Controller {
 
     pub(crate) async fn confirm_for_call(&self, timeout: Duration) -> Result<(), ApiError> {
         self.check_follows_metadata()?;
-        self.confirm(timeout).await.map(drop)
+        // Boxed, so that the futures of calls which rarely need it stay small.
+        Box::pin(self.confirm(timeout)).await.map(drop)
     }
 
     /// Fails if a stalled or failed disk keeps this broker from applying metadata, so that callers

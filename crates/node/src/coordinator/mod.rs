@@ -19,11 +19,12 @@ mod view;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::ClusterRole;
 use timberline_record::{BatchBuilder, BatchOptions, Limits};
 use timberline_replica::WriteOptions;
-use timberline_runtime::RarePath;
+use timberline_runtime::{PastBug, RarePath};
 use timberline_state::groups::topics::Topics;
 use timberline_state::machine::{Now, Runner, StateMachine};
 use timberline_state::metadata::role;
@@ -36,6 +37,7 @@ use crate::replication::ack::Ticket;
 use crate::replication::partition::{Budget, Outcome, Partition, Signal};
 use crate::replication::replicas::LocalReplicas;
 use crate::replication::shard::Work;
+use crate::replication::terms::is_leader;
 
 pub(crate) use self::replay::{Replay, renewed_ids};
 pub(crate) use self::routing::{
@@ -78,6 +80,24 @@ impl Host {
         })
     }
 
+    /// Confirms with a majority that this broker still leads a partition of `topic` in `term`. What
+    /// its coordinator has reported during the caller's request is then not stale.
+    pub(crate) async fn is_coordinator(
+        &self,
+        topic: &StateMachineTopic,
+        number: i32,
+        term: u64,
+    ) -> bool {
+        let topology = &self.controller.topology;
+        let topic = topic.find(&self.controller.metadata);
+        let Some(partition) = topic.and_then(|(topic, _)| topology.hosted(topic, number)) else {
+            return false;
+        };
+        let is_confirmed =
+            PastBug::UnconfirmedCoordinator.is_injected() || is_leader(topology, &partition).await;
+        is_confirmed && leads(&partition, term)
+    }
+
     /// The current topic metadata, as the state machines see it.
     pub(crate) fn topics(&self) -> Arc<Topics> {
         let table = self.controller.metadata.table();
@@ -93,7 +113,7 @@ pub(crate) struct Driver<M: StateMachine> {
     term: u64,
     pub(crate) runner: Runner<M>,
     /// The batch awaiting commit.
-    in_flight: Option<oneshot::Receiver<Outcome>>,
+    in_flight: Option<BoxFuture<'static, Outcome>>,
 }
 
 impl<M: StateMachine> Driver<M> {
@@ -114,6 +134,11 @@ impl<M: StateMachine> Driver<M> {
 
     pub(crate) fn now(&self) -> Now {
         now_in(&self.host, &self.partition)
+    }
+
+    /// Like [`Now::mono_ms`], without the cost of the wall clock.
+    pub(crate) fn mono_ms(&self) -> u64 {
+        self.host.started.elapsed().as_millis() as u64
     }
 
     /// Applies an input. [`Driver::advance`] returns its effects.
@@ -153,17 +178,17 @@ impl<M: StateMachine> Driver<M> {
     }
 
     /// Appends a batch, retrying while the broker is overloaded or a switchover may be cancelled.
-    fn submit(&self, batch: Vec<Vec<u8>>) -> oneshot::Receiver<Outcome> {
-        let (sender, outcome) = oneshot::channel();
+    fn submit(&self, batch: Vec<Vec<u8>>) -> BoxFuture<'static, Outcome> {
         let host = Arc::clone(&self.host);
         let (partition, term) = (Arc::clone(&self.partition), self.term);
         let first_point = host.replicas.topology.role.load().first_point;
-        tokio::spawn(async move {
-            let outcome = loop {
-                let error = match append(&host, &partition, &batch) {
+        let mut appended = append(&host, &partition, &batch);
+        Box::pin(async move {
+            loop {
+                let error = match appended {
                     Ok(outcome) => match outcome.await {
                         Ok(Err(error)) => *error,
-                        Ok(done) => break done,
+                        Ok(done) => return done,
                         Err(_) => api_errors::draining(),
                     },
                     Err(error) => error,
@@ -173,23 +198,20 @@ impl<M: StateMachine> Driver<M> {
                     Some(Reason::ClusterReadOnly) => resumes_writing(&host, first_point).await,
                     reason => reason == Some(Reason::Overloaded),
                 };
-                if !again || !leads(&partition, term) || sender.is_closed() {
-                    break Err(Box::new(error));
+                if !again || !leads(&partition, term) {
+                    return Err(Box::new(error));
                 }
                 tokio::time::sleep(RETRY_OVERLOADED).await;
-            };
-            let _ = sender.send(outcome);
-        });
-        outcome
+                appended = append(&host, &partition, &batch);
+            }
+        })
     }
 
     /// Waits for the in-flight batch's outcome, for [`Driver::batch_ended`]. Never resolves if
     /// there is none.
     pub(crate) async fn committed(&mut self) -> Outcome {
         match &mut self.in_flight {
-            Some(outcome) => outcome
-                .await
-                .unwrap_or_else(|_| Err(Box::new(api_errors::draining()))),
+            Some(outcome) => outcome.await,
             None => std::future::pending().await,
         }
     }

@@ -67,7 +67,10 @@ impl<M: Coordinator> Handle<M> {
     /// # Errors
     /// `NO_COORDINATOR` if the coordinator has stepped down, `OVERLOADED` if its inbox stays full.
     pub(crate) async fn send(&self, envelope: Envelope<M>) -> Result<(), ApiError> {
-        let sent = self.inbox.send_timeout(envelope, SEND_TIMEOUT).await;
+        let Err(rejected) = self.inbox.try_send(envelope) else {
+            return Ok(());
+        };
+        let sent = Box::pin(self.inbox.send_timeout(rejected.into_inner(), SEND_TIMEOUT)).await;
         sent.map_err(|error| match error {
             mpsc::error::SendTimeoutError::Closed(_) => moving::<M>(),
             mpsc::error::SendTimeoutError::Timeout(_) => {

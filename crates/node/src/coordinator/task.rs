@@ -252,23 +252,22 @@ async fn serve<S: Service>(
     let mut wake_ms = u64::MAX;
     let mut damage_check_ms = 0;
     loop {
-        if driver.now().mono_ms >= damage_check_ms {
+        if driver.mono_ms() >= damage_check_ms {
             replace_damaged_segments(&mut driver).await;
-            damage_check_ms = driver.now().mono_ms + DAMAGE_CHECK_MS;
+            damage_check_ms = driver.mono_ms() + DAMAGE_CHECK_MS;
         }
         service.refresh(&mut driver);
         for request in burst.drain(..) {
             service.handle(&mut driver, request);
         }
-        let now = driver.now();
-        if now.mono_ms.saturating_sub(wake_ms) > STALL_MS {
-            driver.runner.reset_timeouts(now);
+        if driver.mono_ms().saturating_sub(wake_ms) > STALL_MS {
+            driver.runner.reset_timeouts(driver.now());
         }
         match driver.advance() {
             Ok(effects) => service.perform(&mut driver, effects),
             Err(reason) => return reason,
         }
-        let now_ms = driver.now().mono_ms;
+        let now_ms = driver.mono_ms();
         let timer_ms = match driver.fires_timers() {
             true => driver.runner.deadline_ms(),
             false => u64::MAX,

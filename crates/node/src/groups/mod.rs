@@ -28,9 +28,8 @@ use crate::base::activity::Histories;
 use crate::base::config::BrokerConfig;
 use crate::base::tasks::Task;
 use crate::coordinator::{
-    self, Coordinator, Host, Location, Running, StateMachineTopic, leads, moving, supervise,
+    self, Coordinator, Host, Location, Running, StateMachineTopic, moving, supervise,
 };
-use crate::replication::terms::confirm_leadership;
 
 pub(crate) use self::claims::{Claim, GroupKind};
 pub(crate) use self::link::{LinkReceiver, LinkSender, link};
@@ -138,20 +137,23 @@ impl GroupCoordinators {
             .collect()
     }
 
-    /// Confirms with a majority that this broker still leads the partition in `term`, so that its
-    /// coordinator's response was not stale.
+    /// Whether each partition of the groups topic is in the list or has a leader on another broker.
+    pub(crate) fn are_others_remote(&self, responded: &[i32]) -> bool {
+        let topology = &self.host.controller.topology;
+        let Some((topic, count)) = GROUPS_TOPIC.find(&self.host.controller.metadata) else {
+            return false;
+        };
+        (0..count)
+            .filter(|number| !responded.contains(number))
+            .all(|number| {
+                let leader = topology.leader_of(topic, number);
+                leader.is_some_and(|(_, broker)| broker != topology.me())
+            })
+    }
+
+    /// See [`Host::is_coordinator`].
     pub(crate) async fn is_confirmed(&self, number: i32, term: u64) -> bool {
-        let host = &self.host;
-        let topic = GROUPS_TOPIC.find(&host.controller.metadata);
-        let partition = topic.and_then(|(topic, _)| host.controller.topology.hosted(topic, number));
-        match partition {
-            Some(partition) => {
-                let confirmed =
-                    confirm_leadership(&host.controller.topology, &[Arc::clone(&partition)]).await;
-                confirmed == [true] && leads(&partition, term)
-            }
-            None => false,
-        }
+        self.host.is_coordinator(&GROUPS_TOPIC, number, term).await
     }
 
     /// As [`GroupCoordinators::is_confirmed`], for the partition of a group.
@@ -173,7 +175,7 @@ impl GroupCoordinators {
             Some(known) => known,
             None => {
                 let _guard = self.creating.lock().await;
-                let made = GROUPS_TOPIC.ensure(&host.controller).await?;
+                let made = Box::pin(GROUPS_TOPIC.ensure(&host.controller)).await?;
                 made.ok_or_else(moving::<Groups>)?
             }
         };

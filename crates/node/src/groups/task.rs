@@ -50,7 +50,7 @@ pub(super) struct GroupService {
 
 impl GroupService {
     fn update_histories(&mut self, driver: &mut Driver<Groups>) {
-        let (histories, now_ms) = (&self.coordinators.histories, driver.now().mono_ms);
+        let (histories, now_ms) = (&self.coordinators.histories, driver.mono_ms());
         let groups = driver.runner.machine();
         for event in groups.take_events() {
             histories.record_event(event);

@@ -40,6 +40,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const EXISTS_TIMEOUT: Duration = Duration::from_millis(500);
 /// A batch of writes ends once it has this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
+const MOVED: &str = "the queue's coordinator moved; the outcome is unknown";
 
 pub(super) type Reply = Result<pb::QueueReply, ApiError>;
 
@@ -159,6 +160,15 @@ impl QueueCoordinators {
     ) -> Result<pb::QueueReplies, ApiError> {
         let handle = self.running.at(request.partition);
         let handle = handle.ok_or_else(moving::<ShareGroups>)?;
+        let kinds = || {
+            request
+                .commands
+                .iter()
+                .filter_map(|command| command.kind.as_ref())
+        };
+        let deletes = kinds().any(|kind| matches!(kind, Kind::Delete(_)));
+        let reads_state =
+            deletes || kinds().any(|kind| matches!(kind, Kind::List(true) | Kind::Describe(true)));
         let mut queued = Vec::with_capacity(request.commands.len());
         for command in request.commands {
             queued.push(
@@ -170,6 +180,17 @@ impl QueueCoordinators {
         let mut replies = Vec::with_capacity(queued.len());
         for call in queued {
             replies.push(call.response().await?);
+        }
+        let (host, number) = (&self.host, request.partition);
+        if reads_state
+            && !host
+                .is_coordinator(&QUEUES_TOPIC, number, handle.term)
+                .await
+        {
+            return Err(match deletes {
+                true => ApiError::new(Reason::Timeout, MOVED),
+                false => moving::<ShareGroups>(),
+            });
         }
         Ok(pb::QueueReplies { replies })
     }
@@ -197,8 +218,7 @@ impl QueueCoordinators {
                 Ok(response?.replies)
             }
             _ = changes.wait_for(has_moved) => {
-                let message = "the queue's coordinator moved; the outcome is unknown";
-                Err(ApiError::new(Reason::Timeout, message))
+                Err(ApiError::new(Reason::Timeout, MOVED))
             }
         }
     }

@@ -149,7 +149,7 @@ impl Service for QueueService {
     }
 
     fn refresh(&mut self, driver: &mut Driver<ShareGroups>) {
-        let now_ms = driver.now().mono_ms;
+        let now_ms = driver.mono_ms();
         let groups = driver.runner.machine();
         groups.topics = self.shared.host.topics();
         let level = self.shared.host.controller.metadata.table().feature_level();

@@ -1,10 +1,10 @@
 //! Verifies that this broker is still the leader. As long as a majority of voters has not moved to
 //! a later term, no other leader can have committed anything.
 //!
-//! A leader may have been replaced without knowing it, so end offsets and producer sequences are
-//! returned to clients only after this check.
+//! A leader may have been replaced without knowing it, so end offsets, producer sequences and a
+//! coordinator's state are returned to clients only after this check.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use timberline_consensus::{ConfigEntry, Member};
 use timberline_proto::internal as pb;
+use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use crate::peer::{Peers, calls};
@@ -23,54 +24,100 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum partitions per request.
 const PARTITIONS_MAX: usize = 10_000;
 
+/// Like [`confirm_leadership`], for one partition. Concurrent callers share one request to each broker.
+pub(crate) async fn is_leader(topology: &Arc<Topology>, partition: &Arc<Partition>) -> bool {
+    if topology.peers().is_none() {
+        return knows_end(partition);
+    }
+    let (caller, result) = oneshot::channel();
+    {
+        let mut pending = topology.pending_checks.lock();
+        if pending.is_empty() {
+            tokio::spawn(check_pending(Arc::clone(topology)));
+        }
+        let new = || (Arc::clone(partition), Vec::new());
+        let (_, callers) = pending.entry(partition.replica).or_insert_with(new);
+        callers.push(caller);
+    }
+    result.await.is_ok()
+}
+
+/// A caller that arrives after the requests were sent needs new ones, so this takes the checks first.
+async fn check_pending(topology: Arc<Topology>) {
+    let pending = std::mem::take(&mut *topology.pending_checks.lock());
+    let (partitions, mut callers): (Vec<_>, Vec<_>) = pending.into_values().unzip();
+    let confirmed = |at: usize| {
+        for caller in callers[at].drain(..) {
+            let _ = caller.send(());
+        }
+    };
+    check(&topology, &partitions, confirmed).await;
+}
+
 /// For each partition, whether a majority confirms that this broker was its leader at the time of
 /// the call.
 pub(crate) async fn confirm_leadership(
     topology: &Topology,
     partitions: &[Arc<Partition>],
 ) -> Vec<bool> {
+    let mut results = vec![false; partitions.len()];
+    check(topology, partitions, |at| results[at] = true).await;
+    results
+}
+
+/// Whether this broker leads the partition and has committed an entry in its term.
+fn knows_end(partition: &Partition) -> bool {
+    let leadership = partition.leader_state();
+    leadership.is_local && leadership.committed_in_term
+}
+
+/// Calls `confirmed` with the position of each partition as soon as a majority has confirmed it.
+async fn check(
+    topology: &Topology,
+    partitions: &[Arc<Partition>],
+    mut confirmed: impl FnMut(usize),
+) {
+    let Some(peers) = topology.peers() else {
+        let led = (0..partitions.len()).filter(|at| knows_end(&partitions[*at]));
+        return led.for_each(confirmed);
+    };
     let mut requested: BTreeMap<i32, Vec<pb::Leadership>> = BTreeMap::new();
-    let mut polls = Vec::with_capacity(partitions.len());
-    for partition in partitions {
-        let poll = LeadershipCheck::new(topology, partition);
-        for broker in poll.iter().flat_map(LeadershipCheck::others) {
+    let mut open = Vec::with_capacity(partitions.len());
+    for (at, partition) in partitions.iter().enumerate() {
+        let Some(check) = LeadershipCheck::new(topology, partition) else {
+            continue;
+        };
+        for broker in check.others() {
             let topic_partition = (partition.topic, partition.number);
             let topic_partition = leadership(topic_partition, 0, topology.me(), Vec::new());
             requested.entry(broker).or_default().push(topic_partition);
         }
-        polls.push(poll);
+        open.push((at, check));
     }
-    let Some(peers) = topology.peers() else {
-        return polls.iter().map(Option::is_some).collect();
-    };
-    let requests = requested
-        .into_iter()
-        .flat_map(|(broker, topic_partitions)| {
-            let pieces = topic_partitions.chunks(PARTITIONS_MAX).map(<[_]>::to_vec);
-            let pieces: Vec<Vec<pb::Leadership>> = pieces.collect();
-            pieces
-                .into_iter()
-                .map(move |topic_partitions| terms_of(peers, broker, topic_partitions))
-        });
-    let mut terms: BTreeMap<(i32, Uuid, i32), u64> = BTreeMap::new();
-    let mut requests: FuturesUnordered<_> = requests.collect();
+    let mut requests = FuturesUnordered::new();
+    for (broker, mut rest) in requested {
+        while !rest.is_empty() {
+            let part = rest.split_off(rest.len().saturating_sub(PARTITIONS_MAX));
+            requests.push(terms_of(peers, broker, part));
+        }
+    }
+    let mut terms: HashMap<(i32, Uuid, i32), u64> = HashMap::new();
     loop {
-        let confirmed = partitions.iter().zip(&polls).map(|(partition, poll)| {
+        open.retain(|(at, check)| {
+            let partition = &partitions[*at];
             let term_at = |broker| terms.get(&(broker, partition.topic, partition.number));
-            poll.as_ref()
-                .map(|poll| poll.is_confirmed(partition, term_at))
+            let is_confirmed = check.is_confirmed(partition, term_at);
+            if is_confirmed {
+                confirmed(*at);
+            }
+            !is_confirmed
         });
-        let confirmed: Vec<Option<bool>> = confirmed.collect();
         // A majority is enough, so do not wait for an unresponsive broker.
-        let is_open = confirmed.contains(&Some(false));
-        let Some((broker, reported)) = (match is_open {
-            true => requests.next().await,
-            false => None,
-        }) else {
-            return confirmed
-                .into_iter()
-                .map(|result| result == Some(true))
-                .collect();
+        if open.is_empty() {
+            return;
+        }
+        let Some((broker, reported)) = requests.next().await else {
+            return;
         };
         for reported in reported {
             if let Ok(topic) = Uuid::from_slice(&reported.topic_id) {
@@ -141,9 +188,8 @@ impl LeadershipCheck {
         term_at: impl Fn(i32) -> Option<&'a u64>,
     ) -> bool {
         let leadership = partition.leader_state();
-        let agrees = |broker: &&i32| {
-            **broker == self.me || term_at(**broker).is_some_and(|at| *at <= self.term)
-        };
+        // An earlier term proves nothing, because a replica that is starting has not published its own.
+        let agrees = |broker: &&i32| **broker == self.me || term_at(**broker) == Some(&self.term);
         leadership.is_local
             && leadership.term == self.term
             && self

@@ -5,6 +5,7 @@
 //! Negative results and listings first wait for `Controller::confirm`. If confirmation fails, the
 //! broker returns `NO_LEADER` and clients retry.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -12,8 +13,8 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::list_offsets_item::At;
 use timberline_proto::v1::{ListOffsetsItem, TopicRef};
 
-use super::{Operation, Session};
-use crate::replication::partition::Directory;
+use super::Session;
+use crate::replication::partition::{Directory, TopicHandle};
 use crate::replication::terms::confirm_leadership;
 
 /// How long a stream waits for confirmation that the metadata is current. Waiting blocks the
@@ -120,18 +121,24 @@ impl Session {
     /// since it may have been replaced without noticing. Returns true for each item whose
     /// confirmation failed. The leader of that partition will soon either step down or be
     /// confirmed.
-    pub(super) async fn unconfirmed_ends(&self, items: &[ListOffsetsItem]) -> Vec<bool> {
+    pub(super) async fn unconfirmed_ends(
+        &self,
+        items: &[ListOffsetsItem],
+        topics: &[Result<Arc<TopicHandle>, Box<ApiError>>],
+    ) -> Vec<bool> {
+        let mut unconfirmed = vec![false; items.len()];
+        if self.node.topology.peers().is_none() {
+            return unconfirmed;
+        }
         let led = items.iter().enumerate().filter_map(|(at, item)| {
             if matches!(item.at, Some(At::Earliest(_)) | None) {
                 return None;
             }
-            let topic = self.topic(Operation::Describe, item.topic.as_ref()).ok()?;
-            let partition = topic.local_partition(item.partition)?;
+            let partition = topics[at].as_ref().ok()?.local_partition(item.partition)?;
             let leadership = partition.leader_state();
             (leadership.is_local && leadership.committed_in_term).then_some((at, partition))
         });
         let (indexes, led): (Vec<usize>, Vec<_>) = led.unzip();
-        let mut unconfirmed = vec![false; items.len()];
         for (at, confirmed) in indexes
             .into_iter()
             .zip(confirm_leadership(&self.node.topology, &led).await)

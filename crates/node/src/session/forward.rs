@@ -168,7 +168,7 @@ impl Session {
     ) -> Option<Result<C::Response, ApiError>> {
         let elsewhere = response.as_ref().err().and_then(coordinator_in);
         if let Some(broker) = elsewhere.filter(|_| !self.is_from_peer()) {
-            response = self.forward_to_coordinator(broker, request).await;
+            response = Box::pin(self.forward_to_coordinator(broker, request)).await;
         }
         let retries = !self.is_from_peer() && wait.retries(response.as_ref().err()).await;
         (!retries).then_some(response)

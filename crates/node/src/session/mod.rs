@@ -306,7 +306,7 @@ impl Session {
         }
         if C::RUNS_ON_CONTROLLER && !self.is_from_peer() && !self.node.metadata.is_controller() {
             let forwarded = self.forward_to_controller(self.forward_request(&request));
-            return Payload::from_bytes(forwarded.await?);
+            return Payload::from_bytes(Box::pin(forwarded).await?);
         }
         match request.clone().execute(self).await {
             // The error is final only if the metadata is known to be current. The call had no

@@ -39,6 +39,7 @@ pub(crate) struct FrameScan<'a> {
     exact_below: u64,
     /// The position at which the caller expects to stop.
     ahead_until: u64,
+    read_size_max: usize,
     before_read: Option<Box<dyn FnMut(Range<u64>) + 'a>>,
 }
 
@@ -55,6 +56,7 @@ impl<'a> FrameScan<'a> {
             buf_at: 0,
             exact_below: 0,
             ahead_until: end,
+            read_size_max: READ_AHEAD,
             before_read: None,
         }
     }
@@ -71,6 +73,14 @@ impl<'a> FrameScan<'a> {
     pub(crate) fn ahead_until(self, pos: u64) -> Self {
         FrameScan {
             ahead_until: pos,
+            ..self
+        }
+    }
+
+    /// Reads ahead by at most `bytes`, for a caller that expects to stop soon.
+    pub(crate) fn read_size_max(self, bytes: usize) -> Self {
+        FrameScan {
+            read_size_max: bytes,
             ..self
         }
     }
@@ -260,7 +270,8 @@ impl<'a> FrameScan<'a> {
             true => SMALL_READ_AHEAD,
             false => READ_AHEAD,
         };
-        let ahead = self.ahead_until.saturating_sub(pos).min(ahead as u64);
+        let ahead = ahead.min(self.read_size_max) as u64;
+        let ahead = self.ahead_until.saturating_sub(pos).min(ahead);
         (self.end - pos).min(ahead.max((len + NEXT_HEADER_BYTES) as u64)) as usize
     }
 

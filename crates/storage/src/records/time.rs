@@ -10,8 +10,8 @@ use crate::error::{Error, FrameFault, Result};
 use crate::files::segment::{DamagedRange, Segment};
 use crate::format::effects::Payload;
 use crate::format::file_header::FIRST_FRAME;
-use crate::format::frame::FrameHeader;
-use crate::format::index::{PayloadSummary, SparseIndex};
+use crate::format::frame::{FRAME_HEADER_LEN, FrameHeader};
+use crate::format::index::{INDEX_INTERVAL_BYTES, IndexEntry, PayloadSummary, SparseIndex};
 use crate::format::position::Predecessor;
 use crate::records::Records;
 use crate::segments::retry_if_replaced;
@@ -74,9 +74,11 @@ impl Records {
             if index.max_timestamp < timestamp_ms {
                 continue;
             }
-            let from = self
-                .segments
-                .confirmed(segment, index.by_time(timestamp_ms))?;
+            let entry = index.by_time(timestamp_ms);
+            if let Some(found) = self.search_in_memory(segment, entry, timestamp_ms)? {
+                return Ok(Some(found));
+            }
+            let from = self.segments.confirmed(segment, entry)?;
             if let Some(found) = self.search(segment, from, timestamp_ms)? {
                 return Ok(Some(found));
             }
@@ -162,6 +164,46 @@ impl Records {
         Ok(found.max(start))
     }
 
+    /// Searches the verified and cached frames after an index entry, without a read. Returns `None` if
+    /// they end before a match.
+    fn search_in_memory(
+        &self,
+        segment: &Arc<Segment>,
+        entry: Option<IndexEntry>,
+        timestamp_ms: i64,
+    ) -> Result<Option<(i64, i64)>> {
+        let shared = &self.segments.shared;
+        let from = entry.map_or(FIRST_FRAME, |entry| entry.pos);
+        // Each frame up to the next entry starts in this window.
+        let window =
+            segment.window(shared, from, INDEX_INTERVAL_BYTES + FRAME_HEADER_LEN as u64)?;
+        let mut at = 0;
+        while let Some(Ok(header)) = window.get(at..).map(FrameHeader::decode) {
+            let is_misplaced = at == 0 && entry.is_some_and(|entry| !entry.confirmed_by(&header));
+            if is_misplaced || header.base_offset >= self.high_watermark() {
+                break;
+            }
+            let len = header.frame_len() as usize;
+            let frame = match at + len <= window.len() {
+                true => window.slice(at..at + len),
+                false => segment.window(shared, from + at as u64, len as u64)?,
+            };
+            let payload = FRAME_HEADER_LEN..FRAME_HEADER_LEN + header.payload_len as usize;
+            let Some(payload) = frame.get(payload) else {
+                break;
+            };
+            if header.kind.has_records() {
+                match header.find_time(payload, self.segments.log_start(), timestamp_ms) {
+                    Ok(None) => {}
+                    // The scan records the damage.
+                    found => return Ok(found.ok().flatten()),
+                }
+            }
+            at += len;
+        }
+        Ok(None)
+    }
+
     fn search(
         &self,
         segment: &Arc<Segment>,
@@ -170,7 +212,8 @@ impl Records {
     ) -> Result<Option<(i64, i64)>> {
         let handle = segment.read_handle(&self.segments.shared)?;
         let end = segment.end();
-        let mut scan = segment.scan(&*handle.file, end, false);
+        let scan = segment.scan(&*handle.file, end, false);
+        let mut scan = scan.read_size_max(INDEX_INTERVAL_BYTES as usize);
         let (first, mut pos) = (&segment.first, from);
         let mut last = (pos == FIRST_FRAME).then(|| Predecessor::at(first));
         while pos < end {

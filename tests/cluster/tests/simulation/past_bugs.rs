@@ -8,7 +8,7 @@ use crate::run::Run;
 const VARIABLE: &str = "SIM_BUG";
 
 /// Each bug, and a part of the message with which it must fail.
-const BUGS: [(PastBug, &str); 8] = [
+const BUGS: [(PastBug, &str); 9] = [
     (PastBug::BackupInRetention, "INV-17"),
     (PastBug::NoTrimWhenFull, "a full cluster is trimmed"),
     (PastBug::UnagreedDelay, "of retries arrives"),
@@ -20,6 +20,7 @@ const BUGS: [(PastBug, &str); 8] = [
     (PastBug::TrimBeforeCrash, "is undone"),
     (PastBug::EvictUncompacted, "superseded values"),
     (PastBug::BlockedTrim, "a full cluster is trimmed"),
+    (PastBug::UnconfirmedCoordinator, "a stale answer"),
 ];
 
 pub(crate) fn requested() -> Option<PastBug> {
@@ -46,6 +47,9 @@ fn run_name(bug: PastBug) -> &'static str {
         // This bug needs an idle broker, and the workload keeps causing checkpoints.
         PastBug::DeferredDeletion => {
             "scenarios::trims::trimmed_segments_are_deleted_after_an_abandoned_transfer"
+        }
+        PastBug::UnconfirmedCoordinator => {
+            "scenarios::groups::reads::a_deposed_coordinator_answers_no_read"
         }
         _ => "workload",
     }

@@ -6,6 +6,7 @@ use timberline_proto::error::ApiError;
 use timberline_proto::v1::{Acl, AclPattern, AclResource, AlterAclsRequest, ListAclsRequest};
 
 use crate::config::AccessMode;
+use crate::kafka::lists::change_each;
 use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
@@ -184,29 +185,31 @@ pub(in crate::kafka) async fn create(
     _: i16,
 ) -> HandlerResult<create_acls::Response> {
     let mut response = create_acls::Response::default();
-    for creation in request.creations {
-        let created = match (check_enabled(client), read(creation)) {
-            (Err(cause), _) => Err(cause),
-            (_, Err(cause)) => Err(error::code_and_message(&cause)),
-            (_, Ok(acl)) => {
-                let done = alter(client, vec![acl], Vec::new()).await;
-                done.map_err(|cause| error::code_and_message(&cause))
+    let results = change_each(
+        request.creations,
+        |creation| format!("{creation:?}"),
+        |creation| async move {
+            let created = match (check_enabled(client), read(creation)) {
+                (Err(cause), _) => Err(cause),
+                (_, Err(cause)) => Err(error::code_and_message(&cause)),
+                (_, Ok(acl)) => {
+                    let done = alter(client, vec![acl], Vec::new()).await;
+                    done.map_err(|cause| error::code_and_message(&cause))
+                }
+            };
+            let (error_code, error_message) = created.err().unwrap_or_default();
+            create_acls::AclCreationResult {
+                error_code,
+                error_message,
             }
-        };
-        let (error_code, error_message) = created.err().unwrap_or_default();
-        response.results.push(create_acls::AclCreationResult {
-            error_code,
-            error_message,
-        });
-    }
+        },
+    );
+    response.results = results.await;
     Ok(response)
 }
 
-async fn delete_one(
-    client: &Client,
-    filter: delete_acls::DeleteAclsFilter,
-) -> Result<Vec<Acl>, (i16, Option<String>)> {
-    check_enabled(client)?;
+/// Removes the ACLs that match the filter from `known`, and returns them.
+fn take_matching(known: &mut Vec<Acl>, filter: &delete_acls::DeleteAclsFilter) -> Vec<Acl> {
     let filter = Filter {
         resource: filter.resource_type_filter,
         name: filter.resource_name_filter.as_deref(),
@@ -216,15 +219,7 @@ async fn delete_one(
         operation: filter.operation,
         permission: filter.permission_type,
     };
-    let to_kafka = |cause: ApiError| error::code_and_message(&cause);
-    let mut found = all(client).await.map_err(to_kafka)?;
-    found.retain(|acl| filter.matches(acl));
-    if !found.is_empty() {
-        alter(client, Vec::new(), found.clone())
-            .await
-            .map_err(to_kafka)?;
-    }
-    Ok(found)
+    known.extract_if(.., |acl| filter.matches(acl)).collect()
 }
 
 pub(in crate::kafka) async fn delete(
@@ -233,27 +228,49 @@ pub(in crate::kafka) async fn delete(
     _: i16,
 ) -> HandlerResult<delete_acls::Response> {
     let mut response = delete_acls::Response::default();
-    for filter in request.filters {
-        let mut result = delete_acls::DeleteAclsFilterResult::default();
-        match delete_one(client, filter).await {
-            Err(cause) => (result.error_code, result.error_message) = cause,
-            Ok(deleted) => {
-                let deleted = deleted
-                    .iter()
-                    .map(|acl| delete_acls::DeleteAclsMatchingAcl {
-                        resource_type: kafka_number(acl.resource),
-                        resource_name: acl.name.clone(),
-                        pattern_type: kafka_number(acl.pattern),
-                        principal: format!("{USER}{}", acl.user),
-                        host: acl.host.clone(),
-                        operation: kafka_number(acl.operation),
-                        permission_type: permission(acl),
-                        ..delete_acls::DeleteAclsMatchingAcl::default()
-                    });
-                result.matching_acls = deleted.collect();
-            }
-        }
-        response.filter_results.push(result);
+    let to_kafka = |cause: ApiError| error::code_and_message(&cause);
+    let mut known = match check_enabled(client) {
+        Ok(()) => all(client).await.map_err(to_kafka),
+        Err(cause) => Err(cause),
+    };
+    let mut matching = Vec::with_capacity(request.filters.len());
+    for (at, filter) in request.filters.iter().enumerate() {
+        let known = known.as_mut().map_err(|cause| cause.clone());
+        matching.push((at, known.map(|known| take_matching(known, filter))));
     }
+    let results = change_each(
+        matching,
+        |(at, _)| *at,
+        |(_, found)| async move {
+            let mut result = delete_acls::DeleteAclsFilterResult::default();
+            let deleted = match found {
+                Ok(found) if !found.is_empty() => {
+                    let removed = alter(client, Vec::new(), found.clone()).await;
+                    removed.map(|()| found).map_err(to_kafka)
+                }
+                nothing => nothing,
+            };
+            match deleted {
+                Err(cause) => (result.error_code, result.error_message) = cause,
+                Ok(deleted) => {
+                    let deleted = deleted
+                        .iter()
+                        .map(|acl| delete_acls::DeleteAclsMatchingAcl {
+                            resource_type: kafka_number(acl.resource),
+                            resource_name: acl.name.clone(),
+                            pattern_type: kafka_number(acl.pattern),
+                            principal: format!("{USER}{}", acl.user),
+                            host: acl.host.clone(),
+                            operation: kafka_number(acl.operation),
+                            permission_type: permission(acl),
+                            ..delete_acls::DeleteAclsMatchingAcl::default()
+                        });
+                    result.matching_acls = deleted.collect();
+                }
+            }
+            result
+        },
+    );
+    response.filter_results = results.await;
     Ok(response)
 }

@@ -14,6 +14,7 @@ use super::configs::{BROKER, GROUP, TOPIC, entries};
 use super::defaults;
 use super::keys::{LIST, kind, normalized};
 use crate::kafka::cluster::named;
+use crate::kafka::lists::change_each;
 use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
@@ -104,31 +105,34 @@ pub(in crate::kafka) async fn alter(
     _: i16,
 ) -> HandlerResult<alter_configs::Response> {
     let mut response = alter_configs::Response::default();
-    for resource in request.resources {
-        let set = resource.configs.into_iter().map(|entry| ConfigChange {
-            value: (entry.value).map(|value| normalized(&entry.name, &value)),
-            key: entry.name,
-        });
-        let mut changes: Vec<ConfigChange> = set.collect();
-        let named: BTreeSet<String> = changes.iter().map(|entry| entry.key.clone()).collect();
-        let target = (resource.resource_type, resource.resource_name.as_str());
-        let (error_code, error_message) = match keys_set_on(client, target).await {
-            Ok(keys) => {
-                let omitted = keys.into_iter().filter(|key| !named.contains(key));
-                changes.extend(omitted.map(|key| ConfigChange { key, value: None }));
-                change(client, target, changes, request.validate_only).await
-            }
-            Err(cause) => error::code_and_message(&cause),
-        };
-        response
-            .responses
-            .push(alter_configs::AlterConfigsResourceResponse {
+    let results = change_each(
+        request.resources,
+        |resource| (resource.resource_type, resource.resource_name.clone()),
+        |resource| async move {
+            let set = resource.configs.into_iter().map(|entry| ConfigChange {
+                value: (entry.value).map(|value| normalized(&entry.name, &value)),
+                key: entry.name,
+            });
+            let mut changes: Vec<ConfigChange> = set.collect();
+            let named: BTreeSet<String> = changes.iter().map(|entry| entry.key.clone()).collect();
+            let target = (resource.resource_type, resource.resource_name.as_str());
+            let (error_code, error_message) = match keys_set_on(client, target).await {
+                Ok(keys) => {
+                    let omitted = keys.into_iter().filter(|key| !named.contains(key));
+                    changes.extend(omitted.map(|key| ConfigChange { key, value: None }));
+                    change(client, target, changes, request.validate_only).await
+                }
+                Err(cause) => error::code_and_message(&cause),
+            };
+            alter_configs::AlterConfigsResourceResponse {
                 error_code,
                 error_message,
                 resource_type: resource.resource_type,
                 resource_name: resource.resource_name,
-            });
-    }
+            }
+        },
+    );
+    response.responses = results.await;
     Ok(response)
 }
 
@@ -140,67 +144,70 @@ pub(in crate::kafka) async fn alter_incrementally(
 ) -> HandlerResult<incremental_alter_configs::Response> {
     let invalid = |cause: String| (Code::InvalidConfig.number(), Some(cause));
     let mut response = incremental_alter_configs::Response::default();
-    for resource in request.resources {
-        let target = (resource.resource_type, resource.resource_name.as_str());
-        let mut changes = Vec::with_capacity(resource.configs.len());
-        let mut rejection = None;
-        let mut seen = BTreeSet::new();
-        for entry in resource.configs {
-            if !seen.insert(entry.name.clone()) {
-                let cause = format!("`{}` is specified more than once", entry.name);
-                rejection = Some((Code::InvalidRequest.number(), Some(cause)));
-                break;
-            }
-            match entry.config_operation {
-                SET if entry.value.is_some() => changes.push(ConfigChange {
-                    value: (entry.value).map(|value| normalized(&entry.name, &value)),
-                    key: entry.name,
-                }),
-                DELETE => changes.push(ConfigChange {
-                    key: entry.name,
-                    value: None,
-                }),
-                SET => {
-                    let cause = format!("`{}` cannot be set to null", entry.name);
+    let results = change_each(
+        request.resources,
+        |resource| (resource.resource_type, resource.resource_name.clone()),
+        |resource| async move {
+            let target = (resource.resource_type, resource.resource_name.as_str());
+            let mut changes = Vec::with_capacity(resource.configs.len());
+            let mut rejection = None;
+            let mut seen = BTreeSet::new();
+            for entry in resource.configs {
+                if !seen.insert(entry.name.clone()) {
+                    let cause = format!("`{}` is specified more than once", entry.name);
                     rejection = Some((Code::InvalidRequest.number(), Some(cause)));
+                    break;
                 }
-                APPEND | SUBTRACT if kind(&entry.name) == LIST => {
-                    let known = match target.0 {
-                        BROKER => Ok(defaults::entries(client).collect()),
-                        _ => entries(client, target).await,
-                    };
-                    match known {
-                        Ok(known) => {
-                            let now = known.into_iter().find(|known| known.key == entry.name);
-                            let now = now.map(|known| known.value).unwrap_or_default();
-                            let named = entry.value.unwrap_or_default();
-                            changes.push(ConfigChange {
-                                key: entry.name,
-                                value: Some(edit_list(
-                                    &now,
-                                    &named,
-                                    entry.config_operation == APPEND,
-                                )),
-                            });
-                        }
-                        Err(cause) => rejection = Some(error::code_and_message(&cause)),
+                match entry.config_operation {
+                    SET if entry.value.is_some() => changes.push(ConfigChange {
+                        value: (entry.value).map(|value| normalized(&entry.name, &value)),
+                        key: entry.name,
+                    }),
+                    DELETE => changes.push(ConfigChange {
+                        key: entry.name,
+                        value: None,
+                    }),
+                    SET => {
+                        let cause = format!("`{}` cannot be set to null", entry.name);
+                        rejection = Some((Code::InvalidRequest.number(), Some(cause)));
                     }
+                    APPEND | SUBTRACT if kind(&entry.name) == LIST => {
+                        let known = match target.0 {
+                            BROKER => Ok(defaults::entries(client).collect()),
+                            _ => entries(client, target).await,
+                        };
+                        match known {
+                            Ok(known) => {
+                                let now = known.into_iter().find(|known| known.key == entry.name);
+                                let now = now.map(|known| known.value).unwrap_or_default();
+                                let named = entry.value.unwrap_or_default();
+                                changes.push(ConfigChange {
+                                    key: entry.name,
+                                    value: Some(edit_list(
+                                        &now,
+                                        &named,
+                                        entry.config_operation == APPEND,
+                                    )),
+                                });
+                            }
+                            Err(cause) => rejection = Some(error::code_and_message(&cause)),
+                        }
+                    }
+                    _ => rejection = Some(invalid(format!("`{}` is not a list", entry.name))),
                 }
-                _ => rejection = Some(invalid(format!("`{}` is not a list", entry.name))),
             }
-        }
-        let (error_code, error_message) = match rejection {
-            Some(rejection) => rejection,
-            None => change(client, target, changes, request.validate_only).await,
-        };
-        response
-            .responses
-            .push(incremental_alter_configs::AlterConfigsResourceResponse {
+            let (error_code, error_message) = match rejection {
+                Some(rejection) => rejection,
+                None => change(client, target, changes, request.validate_only).await,
+            };
+            incremental_alter_configs::AlterConfigsResourceResponse {
                 error_code,
                 error_message,
                 resource_type: resource.resource_type,
                 resource_name: resource.resource_name,
-            });
-    }
+            }
+        },
+    );
+    response.responses = results.await;
     Ok(response)
 }

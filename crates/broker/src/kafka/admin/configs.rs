@@ -15,6 +15,7 @@ use super::keys::{broker_synonym, kind, source};
 use crate::config::{self, AccessMode, TlsUse};
 use crate::kafka::cluster::named;
 use crate::kafka::groups::timing;
+use crate::kafka::lists::read_each;
 use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
@@ -49,7 +50,7 @@ pub(in crate::kafka) async fn describe(
         documentation: request.include_documentation,
     };
     let mut response = describe_configs::Response::default();
-    for resource in request.resources {
+    let results = read_each(request.resources, |resource| async move {
         let found = match resource.resource_type {
             kind @ (TOPIC | GROUP) => {
                 own_config(client, (kind, &resource.resource_name), include).await
@@ -83,8 +84,9 @@ pub(in crate::kafka) async fn describe(
                 (result.error_code, result.error_message) = error::code_and_message(&cause)
             }
         }
-        response.results.push(result);
-    }
+        result
+    });
+    response.results = results.await;
     Ok(response)
 }
 

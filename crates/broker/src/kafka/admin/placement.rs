@@ -18,6 +18,7 @@ use timberline_proto::v1::{
 };
 
 use crate::kafka::cluster::named;
+use crate::kafka::lists::{change_each, read_each};
 use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
@@ -59,15 +60,12 @@ async fn directories(
             .map(|entry| (entry.topic, Some(entry.partitions)))
             .collect(),
     };
-    let mut topics = Vec::new();
-    for (name, partitions) in wanted {
+    let topics = read_each(Vec::from_iter(wanted), |(name, partitions)| async move {
         let query = DescribeTopicRequest {
             topic: Some(named(&name)),
         };
         // Skip topics that are unknown or were deleted meanwhile.
-        let Ok(found) = client.session.call(query).await else {
-            continue;
-        };
+        let found = client.session.call(query).await.ok()?;
         let is_wanted = |number: i32| partitions.as_ref().is_none_or(|all| all.contains(&number));
         let hosted = found.partitions.into_iter();
         let hosted = hosted.filter(|entry| is_wanted(entry.partition));
@@ -76,11 +74,12 @@ async fn directories(
             partition_size: entry.size_bytes,
             ..Default::default()
         });
-        topics.push(describe_log_dirs::DescribeLogDirsTopic {
+        Some(describe_log_dirs::DescribeLogDirsTopic {
             name,
             partitions: hosted.collect(),
-        });
-    }
+        })
+    });
+    let mut topics: Vec<_> = topics.await.into_iter().flatten().collect();
     topics.retain(|topic| !topic.partitions.is_empty());
     let me = client.session.local_broker().0;
     let cluster = client.session.call(ClusterInfoRequest {}).await?;
@@ -157,45 +156,51 @@ pub(in crate::kafka) async fn alter(
     };
     let within = Duration::from_millis(request.timeout_ms.max(0) as u64);
     let until = Instant::now() + within.min(CANCEL_TIMEOUT);
-    for topic in request.topics {
-        let mut partitions = Vec::with_capacity(topic.partitions.len());
-        for entry in topic.partitions {
-            let done = match entry.replicas {
-                Some(brokers) => {
-                    let begin = MovePartitionRequest {
-                        topic: Some(named(&topic.name)),
-                        partition: entry.partition_index,
-                        brokers,
-                        ..MovePartitionRequest::default()
+    let results = change_each(
+        request.topics,
+        |topic| topic.name.clone(),
+        |topic| async move {
+            let name = &topic.name;
+            let partitions = change_each(
+                topic.partitions,
+                |entry| entry.partition_index,
+                |entry| async move {
+                    let done = match entry.replicas {
+                        Some(brokers) => {
+                            let begin = MovePartitionRequest {
+                                topic: Some(named(name)),
+                                partition: entry.partition_index,
+                                brokers,
+                                ..MovePartitionRequest::default()
+                            };
+                            let begun = match request.allow_replication_factor_change {
+                                true => Ok(()),
+                                false => check_same_factor(client, &begin).await,
+                            };
+                            let begun = match begun {
+                                Ok(()) => reassign(client, begin, until).await,
+                                rejection => rejection,
+                            };
+                            begun.map_err(|cause| error::code_and_message(&cause))
+                        }
+                        None => cancel(client, name, entry.partition_index).await,
                     };
-                    let begun = match request.allow_replication_factor_change {
-                        true => Ok(()),
-                        false => check_same_factor(client, &begin).await,
-                    };
-                    let begun = match begun {
-                        Ok(()) => reassign(client, begin, until).await,
-                        rejection => rejection,
-                    };
-                    begun.map_err(|cause| error::code_and_message(&cause))
-                }
-                None => cancel(client, &topic.name, entry.partition_index).await,
-            };
-            let (error_code, error_message) = done.err().unwrap_or_default();
-            partitions.push(
-                alter_partition_reassignments::ReassignablePartitionResponse {
-                    partition_index: entry.partition_index,
-                    error_code,
-                    error_message,
+                    let (error_code, error_message) = done.err().unwrap_or_default();
+                    alter_partition_reassignments::ReassignablePartitionResponse {
+                        partition_index: entry.partition_index,
+                        error_code,
+                        error_message,
+                    }
                 },
             );
-        }
-        response
-            .responses
-            .push(alter_partition_reassignments::ReassignableTopicResponse {
+            let partitions = partitions.await;
+            alter_partition_reassignments::ReassignableTopicResponse {
                 name: topic.name,
                 partitions,
-            });
-    }
+            }
+        },
+    );
+    response.responses = results.await;
     Ok(response)
 }
 

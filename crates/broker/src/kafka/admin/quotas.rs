@@ -1,9 +1,12 @@
 //! User and client quotas, as managed by `kafka-configs`.
 
+use std::collections::BTreeSet;
+
 use timberline_kafka::messages::{alter_client_quotas, describe_client_quotas};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{AlterQuotaRequest, ListQuotasRequest, Quota};
 
+use crate::kafka::lists::change_each;
 use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
@@ -151,16 +154,25 @@ pub(in crate::kafka) async fn alter(
     _: i16,
 ) -> HandlerResult<alter_client_quotas::Response> {
     let mut response = alter_client_quotas::Response::default();
-    for entry in request.entries {
+    let target = |entry: &alter_client_quotas::EntryData| {
+        BTreeSet::from_iter(
+            entry
+                .entity
+                .iter()
+                .map(|part| (part.entity_type.clone(), part.entity_name.clone())),
+        )
+    };
+    let results = change_each(request.entries, target, |entry| async move {
         let changed = change(client, &entry, request.validate_only).await;
         let (error_code, error_message) = changed
             .err()
             .map_or((0, None), |cause| error::code_and_message(&cause));
-        response.entries.push(alter_client_quotas::EntryResult {
+        alter_client_quotas::EntryResult {
             error_code,
             error_message,
             entity: entry.entity,
-        });
-    }
+        }
+    });
+    response.entries = results.await;
     Ok(response)
 }

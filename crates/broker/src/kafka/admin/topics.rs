@@ -16,6 +16,7 @@ use timberline_proto::v1::{
 use timberline_state::topic::config as topic_config;
 
 use crate::kafka::cluster::{by_id, named, uuid};
+use crate::kafka::lists::change_each;
 use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
@@ -35,11 +36,15 @@ fn topic_error(cause: &ApiError) -> (i16, Option<String>) {
     (code, message)
 }
 
-/// Returns the duplicate names.
-fn duplicate_names<'a>(names: impl Iterator<Item = &'a String>) -> HashSet<String> {
-    let mut seen = HashSet::new();
-    let twice = names.filter(|name| !seen.insert(*name));
-    twice.cloned().collect()
+/// Keeps the first item of each name, and returns the names that had several.
+fn remove_duplicates<T>(items: &mut Vec<T>, name: impl Fn(&T) -> &String) -> HashSet<String> {
+    let (mut seen, mut twice) = (HashSet::new(), HashSet::new());
+    items.retain(|item| {
+        let is_first = seen.insert(name(item).clone());
+        twice.extend((!is_first).then(|| name(item).clone()));
+        is_first
+    });
+    twice
 }
 
 fn duplicate() -> (i16, Option<String>) {
@@ -53,39 +58,42 @@ pub(in crate::kafka) async fn create(
     _: i16,
 ) -> HandlerResult<create_topics::Response> {
     let mut response = create_topics::Response::default();
-    let twice = duplicate_names(request.topics.iter().map(|topic| &topic.name));
-    for topic in request.topics {
-        let mut result = create_topics::CreatableTopicResult {
-            name: topic.name.clone(),
-            // Clients expect an empty list rather than null.
-            configs: Some(Vec::new()),
-            ..create_topics::CreatableTopicResult::default()
-        };
-        if twice.contains(&topic.name) {
-            if response.topics.iter().all(|entry| entry.name != topic.name) {
+    let mut topics = request.topics;
+    let twice = &remove_duplicates(&mut topics, |topic| &topic.name);
+    let results = change_each(
+        topics,
+        |topic| topic.name.replace('.', "_"),
+        |topic| async move {
+            let mut result = create_topics::CreatableTopicResult {
+                name: topic.name.clone(),
+                // Clients expect an empty list rather than null.
+                configs: Some(Vec::new()),
+                ..create_topics::CreatableTopicResult::default()
+            };
+            if twice.contains(&topic.name) {
                 (result.error_code, result.error_message) = duplicate();
-                response.topics.push(result);
+                return result;
             }
-            continue;
-        }
-        let name = topic.name.clone();
-        match create_one(client, topic, request.validate_only, &mut result).await {
-            Ok(()) => {}
-            // The name collides with a different topic. Clients must not conclude that their topic
-            // exists.
-            Err(cause)
-                if cause.reason == Some(Reason::TopicExists)
-                    && cause
-                        .detail(detail::TOPIC)
-                        .is_some_and(|other| other != name) =>
-            {
-                result.error_code = Code::InvalidTopicException.number();
-                result.error_message = Some(cause.message);
+            let name = topic.name.clone();
+            match create_one(client, topic, request.validate_only, &mut result).await {
+                Ok(()) => {}
+                // The name collides with a different topic. Clients must not conclude that their topic
+                // exists.
+                Err(cause)
+                    if cause.reason == Some(Reason::TopicExists)
+                        && cause
+                            .detail(detail::TOPIC)
+                            .is_some_and(|other| other != name) =>
+                {
+                    result.error_code = Code::InvalidTopicException.number();
+                    result.error_message = Some(cause.message);
+                }
+                Err(cause) => (result.error_code, result.error_message) = topic_error(&cause),
             }
-            Err(cause) => (result.error_code, result.error_message) = topic_error(&cause),
-        }
-        response.topics.push(result);
-    }
+            result
+        },
+    );
+    response.topics = results.await;
     Ok(response)
 }
 
@@ -226,7 +234,14 @@ pub(in crate::kafka) async fn delete(
             ..delete_topics::DeleteTopicState::default()
         });
     let mut response = delete_topics::Response::default();
-    for topic in request.topics.into_iter().chain(by_name) {
+    let topics = request.topics.into_iter().chain(by_name).collect();
+    let target = |topic: &delete_topics::DeleteTopicState| {
+        topic
+            .name
+            .clone()
+            .or_else(|| client.session.topic_name(topic.topic_id))
+    };
+    let results = change_each(topics, target, |topic| async move {
         let reference = match &topic.name {
             Some(name) => named(name),
             None => by_id(topic.topic_id),
@@ -261,15 +276,14 @@ pub(in crate::kafka) async fn delete(
         if topic.name.is_none() && error_code == Code::UnknownTopicOrPartition.number() {
             error_code = Code::UnknownTopicId.number();
         }
-        response
-            .responses
-            .push(delete_topics::DeletableTopicResult {
-                name,
-                topic_id: id.unwrap_or_default(),
-                error_code,
-                error_message,
-            });
-    }
+        delete_topics::DeletableTopicResult {
+            name,
+            topic_id: id.unwrap_or_default(),
+            error_code,
+            error_message,
+        }
+    });
+    response.responses = results.await;
     Ok(response)
 }
 
@@ -279,65 +293,61 @@ pub(in crate::kafka) async fn increase_partitions(
     _: i16,
 ) -> HandlerResult<create_partitions::Response> {
     let mut response = create_partitions::Response::default();
-    let twice = duplicate_names(request.topics.iter().map(|topic| &topic.name));
-    for topic in request.topics {
-        if twice.contains(&topic.name) {
-            if response
-                .results
-                .iter()
-                .all(|entry| entry.name != topic.name)
-            {
+    let mut topics = request.topics;
+    let twice = &remove_duplicates(&mut topics, |topic| &topic.name);
+    let results = change_each(
+        topics,
+        |topic| topic.name.clone(),
+        |topic| async move {
+            if twice.contains(&topic.name) {
                 let (error_code, error_message) = duplicate();
-                let rejected = create_partitions::CreatePartitionsTopicResult {
+                return create_partitions::CreatePartitionsTopicResult {
                     name: topic.name,
                     error_code,
                     error_message,
                 };
-                response.results.push(rejected);
             }
-            continue;
-        }
-        let placements = topic.assignments.map(|placements| {
-            let placements = placements.into_iter().map(|entry| ReplicaAssignment {
-                brokers: entry.broker_ids,
+            let placements = topic.assignments.map(|placements| {
+                let placements = placements.into_iter().map(|entry| ReplicaAssignment {
+                    brokers: entry.broker_ids,
+                });
+                placements.collect::<Vec<_>>()
             });
-            placements.collect::<Vec<_>>()
-        });
-        let grown = match placements {
-            Some(placements) if placements.is_empty() => {
-                let cause = "the list of replica assignments for the new partitions is empty";
-                Err(ApiError::invalid("assignments", cause))
-            }
-            placements => {
-                let grow = AddPartitionsRequest {
-                    topic: Some(named(&topic.name)),
-                    total: topic.count,
-                    validate_only: request.validate_only,
-                    ..AddPartitionsRequest::default()
-                };
-                match placements {
-                    None => client.session.call(grow).await.map(drop),
-                    Some(assignments) => {
-                        let placed = AddPlacedPartitionsRequest {
-                            partitions: Some(grow),
-                            assignments,
-                        };
-                        client.session.call(placed).await.map(drop)
+            let grown = match placements {
+                Some(placements) if placements.is_empty() => {
+                    let cause = "the list of replica assignments for the new partitions is empty";
+                    Err(ApiError::invalid("assignments", cause))
+                }
+                placements => {
+                    let grow = AddPartitionsRequest {
+                        topic: Some(named(&topic.name)),
+                        total: topic.count,
+                        validate_only: request.validate_only,
+                        ..AddPartitionsRequest::default()
+                    };
+                    match placements {
+                        None => client.session.call(grow).await.map(drop),
+                        Some(assignments) => {
+                            let placed = AddPlacedPartitionsRequest {
+                                partitions: Some(grow),
+                                assignments,
+                            };
+                            client.session.call(placed).await.map(drop)
+                        }
                     }
                 }
-            }
-        };
-        let (error_code, error_message) = match grown {
-            Ok(()) => (0, None),
-            Err(cause) => topic_error(&cause),
-        };
-        response
-            .results
-            .push(create_partitions::CreatePartitionsTopicResult {
+            };
+            let (error_code, error_message) = match grown {
+                Ok(()) => (0, None),
+                Err(cause) => topic_error(&cause),
+            };
+            create_partitions::CreatePartitionsTopicResult {
                 name: topic.name,
                 error_code,
                 error_message,
-            });
-    }
+            }
+        },
+    );
+    response.results = results.await;
     Ok(response)
 }

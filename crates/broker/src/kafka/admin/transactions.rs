@@ -10,6 +10,7 @@ use timberline_node::{
 use timberline_proto::error::Reason;
 use timberline_state::groups::subscription::compile;
 
+use crate::kafka::lists::read_each;
 use crate::kafka::response::HandlerResult;
 use crate::kafka::transactions::code;
 use crate::kafka::{Client, error};
@@ -92,8 +93,8 @@ pub(in crate::kafka) async fn describe(
     _: i16,
 ) -> HandlerResult<describe_transactions::Response> {
     let mut response = describe_transactions::Response::default();
-    for id in request.transactional_ids {
-        let described = match client.session.transaction(&id).await {
+    let results = read_each(request.transactional_ids, |id| async move {
+        match client.session.transaction(&id).await {
             Ok(entry) => {
                 let topics = client.session.topics_of(&entry).into_iter();
                 let topics = topics.map(|(topic, partitions)| describe_transactions::TopicData {
@@ -123,9 +124,9 @@ pub(in crate::kafka) async fn describe(
                 transactional_id: id,
                 ..describe_transactions::TransactionState::default()
             },
-        };
-        response.transaction_states.push(described);
-    }
+        }
+    });
+    response.transaction_states = results.await;
     Ok(response)
 }
 

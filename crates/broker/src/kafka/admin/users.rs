@@ -8,6 +8,7 @@ use timberline_proto::v1::{
     AlterUserRequest, ListUsersRequest, ScramCredential, ScramMechanism, UserInfo,
 };
 
+use crate::kafka::lists::change_each;
 use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
@@ -85,63 +86,73 @@ pub(in crate::kafka) async fn alter(
 ) -> HandlerResult<alter_user_scram_credentials::Response> {
     use alter_user_scram_credentials::{AlterUserScramCredentialsResult as Told, Response};
     let mut response = Response::default();
-    for deletion in request.deletions {
-        let (error_code, error_message) = match mechanism(deletion.mechanism) {
-            Err(cause) => error::code_and_message(&cause),
-            Ok((_, mechanism)) => {
-                let request = AlterUserRequest {
-                    name: deletion.name.clone(),
-                    remove: vec![mechanism.into()],
-                    ..AlterUserRequest::default()
-                };
-                match change(client, request).await {
-                    (code, cause)
-                        if code == Code::UnacceptableCredential.number()
-                            && !deletion.name.is_empty() =>
-                    {
-                        (Code::ResourceNotFound.number(), cause)
+    let deleted = change_each(
+        request.deletions,
+        |deletion| deletion.name.clone(),
+        |deletion| async move {
+            let (error_code, error_message) = match mechanism(deletion.mechanism) {
+                Err(cause) => error::code_and_message(&cause),
+                Ok((_, mechanism)) => {
+                    let request = AlterUserRequest {
+                        name: deletion.name.clone(),
+                        remove: vec![mechanism.into()],
+                        ..AlterUserRequest::default()
+                    };
+                    match change(client, request).await {
+                        (code, cause)
+                            if code == Code::UnacceptableCredential.number()
+                                && !deletion.name.is_empty() =>
+                        {
+                            (Code::ResourceNotFound.number(), cause)
+                        }
+                        changed => changed,
                     }
-                    changed => changed,
                 }
+            };
+            Told {
+                user: deletion.name,
+                error_code,
+                error_message,
             }
-        };
-        response.results.push(Told {
-            user: deletion.name,
-            error_code,
-            error_message,
-        });
-    }
-    for upsertion in request.upsertions {
-        let (error_code, error_message) = match mechanism(upsertion.mechanism) {
-            Err(cause) => error::code_and_message(&cause),
-            Ok((hash, mechanism)) => {
-                let credential = Credential::of_salted(
-                    hash,
-                    upsertion.iterations.cast_unsigned(),
-                    upsertion.salt.to_vec(),
-                    &upsertion.salted_password,
-                );
-                let request = AlterUserRequest {
-                    name: upsertion.name.clone(),
-                    // Kafka accepts passwords without a SASL listener.
-                    prepare: true,
-                    set: vec![ScramCredential {
-                        mechanism: mechanism.into(),
-                        iterations: credential.iterations,
-                        salt: credential.salt.into(),
-                        stored_key: credential.stored_key.into(),
-                        server_key: credential.server_key.into(),
-                    }],
-                    ..AlterUserRequest::default()
-                };
-                change(client, request).await
+        },
+    );
+    response.results = deleted.await;
+    let set = change_each(
+        request.upsertions,
+        |upsertion| upsertion.name.clone(),
+        |upsertion| async move {
+            let (error_code, error_message) = match mechanism(upsertion.mechanism) {
+                Err(cause) => error::code_and_message(&cause),
+                Ok((hash, mechanism)) => {
+                    let credential = Credential::of_salted(
+                        hash,
+                        upsertion.iterations.cast_unsigned(),
+                        upsertion.salt.to_vec(),
+                        &upsertion.salted_password,
+                    );
+                    let request = AlterUserRequest {
+                        name: upsertion.name.clone(),
+                        // Kafka accepts passwords without a SASL listener.
+                        prepare: true,
+                        set: vec![ScramCredential {
+                            mechanism: mechanism.into(),
+                            iterations: credential.iterations,
+                            salt: credential.salt.into(),
+                            stored_key: credential.stored_key.into(),
+                            server_key: credential.server_key.into(),
+                        }],
+                        ..AlterUserRequest::default()
+                    };
+                    change(client, request).await
+                }
+            };
+            Told {
+                user: upsertion.name,
+                error_code,
+                error_message,
             }
-        };
-        response.results.push(Told {
-            user: upsertion.name,
-            error_code,
-            error_message,
-        });
-    }
+        },
+    );
+    response.results.extend(set.await);
     Ok(response)
 }

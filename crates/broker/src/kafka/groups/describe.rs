@@ -7,14 +7,15 @@ use timberline_kafka::{Code, consumer};
 use timberline_node::Resource;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
-    DeleteGroupRequest, DeleteQueueRequest, DescribeGroupRequest, GroupState, ListGroupsRequest,
-    TopicPartitions,
+    DeleteGroupRequest, DeleteQueueRequest, DescribeGroupRequest, DescribeGroupResponse,
+    GroupState, ListGroupsRequest, TopicPartitions,
 };
 
 use super::code;
 use super::consumer::kafka_assignor;
 use crate::kafka::cluster::uuid;
 use crate::kafka::error::list_code;
+use crate::kafka::lists::{change_each, fill_missing, read_each};
 use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, shares};
 
@@ -110,70 +111,87 @@ pub(in crate::kafka) async fn list(
     Ok(response)
 }
 
+async fn describe_all(
+    client: &Client,
+    groups: &[String],
+) -> Vec<Result<DescribeGroupResponse, ApiError>> {
+    let groups: Vec<&str> = groups.iter().map(String::as_str).collect();
+    let local = client.session.describe_local_groups(&groups).await;
+    let describe = |at: usize| {
+        client.session.call(DescribeGroupRequest {
+            group_id: groups[at].to_owned(),
+            no_lag: true,
+        })
+    };
+    fill_missing(local, describe).await.collect()
+}
+
 pub(in crate::kafka) async fn classic(
     client: &Client,
     request: describe_groups::Request,
     version: i16,
 ) -> HandlerResult<describe_groups::Response> {
     let mut response = describe_groups::Response::default();
-    for group_id in request.groups {
-        let query = DescribeGroupRequest {
-            group_id: group_id.clone(),
-            no_lag: true,
-        };
-        let mut described = describe_groups::DescribedGroup {
-            group_id,
-            ..describe_groups::DescribedGroup::default()
-        };
-        if request.include_authorized_operations {
-            described.authorized_operations =
-                client.operations(Resource::Group(&described.group_id));
-        }
-        match client.session.call(query).await {
-            Ok(found) => {
-                let is_classic = found.classic_kind.is_some();
-                if !is_classic && !found.members.is_empty() {
-                    // Clients must use ConsumerGroupDescribe for a group with server-side
-                    // assignment.
-                    described.error_code = match version >= NOT_FOUND_VERSION {
-                        true => Code::GroupIdNotFound.number(),
-                        false => 0,
+    let found = describe_all(client, &request.groups).await;
+    let results = request
+        .groups
+        .into_iter()
+        .zip(found)
+        .map(|(group_id, found)| {
+            let mut described = describe_groups::DescribedGroup {
+                group_id,
+                ..describe_groups::DescribedGroup::default()
+            };
+            if request.include_authorized_operations {
+                described.authorized_operations =
+                    client.operations(Resource::Group(&described.group_id));
+            }
+            match found {
+                Ok(found) => {
+                    let is_classic = found.classic_kind.is_some();
+                    if !is_classic && !found.members.is_empty() {
+                        // Clients must use ConsumerGroupDescribe for a group with server-side
+                        // assignment.
+                        described.error_code = match version >= NOT_FOUND_VERSION {
+                            true => Code::GroupIdNotFound.number(),
+                            false => 0,
+                        };
+                        described.error_message =
+                            Some("the group does not use the classic protocol".to_owned());
+                        described.group_state = DEAD.to_owned();
+                        return described;
+                    }
+                    described.group_state = state(found.state, true).to_owned();
+                    described.protocol_type =
+                        found.classic_kind.unwrap_or(consumer::TYPE.to_owned());
+                    described.protocol_data = if is_classic {
+                        found.assignor
+                    } else {
+                        String::new()
                     };
-                    described.error_message =
-                        Some("the group does not use the classic protocol".to_owned());
+                    let members = found.members.into_iter();
+                    let members = members.map(|entry| describe_groups::DescribedGroupMember {
+                        member_id: entry.member_id,
+                        group_instance_id: entry.instance_id,
+                        client_id: entry.client_id,
+                        client_host: host(&entry.client_address),
+                        member_metadata: entry.classic_metadata.unwrap_or_default(),
+                        member_assignment: entry.classic_assignment.unwrap_or_default(),
+                    });
+                    described.members = members.collect();
+                }
+                Err(cause) if cause.reason == Some(Reason::UnknownGroup) => {
                     described.group_state = DEAD.to_owned();
-                    response.groups.push(described);
-                    continue;
+                    if version >= NOT_FOUND_VERSION {
+                        described.error_code = Code::GroupIdNotFound.number();
+                        described.error_message = Some(cause.message);
+                    }
                 }
-                described.group_state = state(found.state, true).to_owned();
-                described.protocol_type = found.classic_kind.unwrap_or(consumer::TYPE.to_owned());
-                described.protocol_data = if is_classic {
-                    found.assignor
-                } else {
-                    String::new()
-                };
-                let members = found.members.into_iter();
-                let members = members.map(|entry| describe_groups::DescribedGroupMember {
-                    member_id: entry.member_id,
-                    group_instance_id: entry.instance_id,
-                    client_id: entry.client_id,
-                    client_host: host(&entry.client_address),
-                    member_metadata: entry.classic_metadata.unwrap_or_default(),
-                    member_assignment: entry.classic_assignment.unwrap_or_default(),
-                });
-                described.members = members.collect();
+                Err(cause) => described.error_code = code(&cause).number(),
             }
-            Err(cause) if cause.reason == Some(Reason::UnknownGroup) => {
-                described.group_state = DEAD.to_owned();
-                if version >= NOT_FOUND_VERSION {
-                    described.error_code = Code::GroupIdNotFound.number();
-                    described.error_message = Some(cause.message);
-                }
-            }
-            Err(cause) => described.error_code = code(&cause).number(),
-        }
-        response.groups.push(described);
-    }
+            described
+        });
+    response.groups = results.collect();
     Ok(response)
 }
 
@@ -183,7 +201,7 @@ pub(in crate::kafka) async fn delete(
     _: i16,
 ) -> HandlerResult<delete_groups::Response> {
     let mut response = delete_groups::Response::default();
-    for group_id in request.groups_names {
+    let results = change_each(request.groups_names, String::clone, |group_id| async move {
         let query = DeleteGroupRequest {
             group_id: group_id.clone(),
         };
@@ -197,11 +215,12 @@ pub(in crate::kafka) async fn delete(
             }
             done => done.map(drop),
         };
-        response.results.push(delete_groups::DeletableGroupResult {
+        delete_groups::DeletableGroupResult {
             group_id,
             error_code: done.err().map_or(0, |cause| code(&cause).number()),
-        });
-    }
+        }
+    });
+    response.results = results.await;
     Ok(response)
 }
 
@@ -224,11 +243,9 @@ pub(in crate::kafka) async fn assigned(
     _: i16,
 ) -> HandlerResult<consumer_group_describe::Response> {
     let mut response = consumer_group_describe::Response::default();
-    for group_id in request.group_ids {
-        let query = DescribeGroupRequest {
-            group_id: group_id.clone(),
-            no_lag: true,
-        };
+    let found = describe_all(client, &request.group_ids).await;
+    let found = request.group_ids.into_iter().zip(found).collect();
+    let results = read_each(found, |(group_id, found)| async move {
         let mut described = consumer_group_describe::DescribedGroup {
             group_id,
             ..consumer_group_describe::DescribedGroup::default()
@@ -237,7 +254,7 @@ pub(in crate::kafka) async fn assigned(
             described.authorized_operations =
                 client.operations(Resource::Group(&described.group_id));
         }
-        match client.session.call(query).await {
+        match found {
             Ok(found) if found.classic_kind.is_some() => {
                 // This error makes clients fall back to DescribeGroups.
                 described.error_code = Code::GroupIdNotFound.number();
@@ -272,7 +289,8 @@ pub(in crate::kafka) async fn assigned(
                 described.error_message = Some(cause.message);
             }
         }
-        response.groups.push(described);
-    }
+        described
+    });
+    response.groups = results.await;
     Ok(response)
 }

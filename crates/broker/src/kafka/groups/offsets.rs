@@ -8,12 +8,14 @@ use timberline_kafka::messages::{offset_delete, offset_fetch};
 use timberline_node::{Operation, Resource};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
-    CommittedOffset, DeleteOffsetsRequest, FetchOffsetsRequest, FetchOffsetsTopic, TopicRef,
+    CommittedOffset, DeleteOffsetsRequest, FetchOffsetsRequest, FetchOffsetsResponse,
+    FetchOffsetsTopic, TopicRef,
 };
 use uuid::Uuid;
 
 use super::code;
 use crate::kafka::cluster::{by_id, named, uuid};
+use crate::kafka::lists::fill_missing;
 use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
@@ -51,12 +53,47 @@ async fn pending(client: &Client, group: &str) -> Result<HashSet<(Uuid, i32)>, C
 type RequestedPartitions = Option<Vec<(String, Uuid, Vec<i32>)>>;
 
 /// Each topic's partitions with their committed offset or error.
-type TopicOffsets = Vec<(String, Uuid, Vec<(i32, Result<CommittedOffset, Code>)>)>;
+type TopicOffsets = Vec<(String, Uuid, Vec<(i32, Result<Position, Code>)>)>;
+
+/// A committed offset as a response has it.
+struct Position {
+    offset: i64,
+    leader_epoch: i32,
+    metadata: String,
+}
+
+impl From<CommittedOffset> for Position {
+    fn from(committed: CommittedOffset) -> Position {
+        Position {
+            offset: committed.offset.unwrap_or(-1),
+            leader_epoch: committed.leader_epoch.unwrap_or(-1),
+            metadata: committed.metadata,
+        }
+    }
+}
+
+/// Reads the requested offsets of each group.
+async fn read_all(
+    client: &Client,
+    groups: &[(String, RequestedPartitions)],
+    stable_only: bool,
+) -> impl Iterator<Item = Result<TopicOffsets, Code>> + use<> {
+    let ids: Vec<&str> = groups.iter().map(|(id, _)| id.as_str()).collect();
+    let local = client.session.fetch_local_offsets(&ids, stable_only).await;
+    let local = local.zip(groups).map(|(found, (_, wanted))| {
+        let select =
+            |found: FetchOffsetsResponse| select(client, found.offsets, &HashSet::new(), wanted);
+        Some(found?.map(select).map_err(|cause| code(&cause)))
+    });
+    let local: Vec<_> = local.collect();
+    let read = |at: usize| read(client, &groups[at].0, &groups[at].1, stable_only);
+    Vec::from_iter(fill_missing(local, read).await).into_iter()
+}
 
 async fn read(
     client: &Client,
     group: &str,
-    wanted: RequestedPartitions,
+    wanted: &RequestedPartitions,
     stable_only: bool,
 ) -> Result<TopicOffsets, Code> {
     // Check pending offsets first. A transaction that starts later does not matter.
@@ -75,44 +112,55 @@ async fn read(
         Err(cause) if cause.reason == Some(Reason::UnknownGroup) => Vec::new(),
         Err(cause) => return Err(code(&cause)),
     };
+    Ok(select(client, known, &pending, wanted))
+}
+
+/// Picks the requested partitions from all of a group's offsets.
+fn select(
+    client: &Client,
+    known: Vec<CommittedOffset>,
+    pending: &HashSet<(Uuid, i32)>,
+    wanted: &RequestedPartitions,
+) -> TopicOffsets {
     let Some(wanted) = wanted else {
         let mut found: TopicOffsets = Vec::new();
-        for one in known {
-            let (name, id) = (one.topic.clone(), uuid(&one.topic_id));
+        for mut one in known {
+            let (name, id) = (std::mem::take(&mut one.topic), uuid(&one.topic_id));
             let number = one.partition;
             let entry = match pending.contains(&(id, number)) {
                 true => Err(Code::UnstableOffsetCommit),
-                false => Ok(one),
+                false => Ok(one.into()),
             };
             match found.last_mut() {
                 Some((_, last, partitions)) if *last == id => partitions.push((number, entry)),
                 _ => found.push((name, id, vec![(number, entry)])),
             }
         }
-        return Ok(found);
+        return found;
     };
     let known = known.into_iter();
     let known = known.map(|one| ((uuid(&one.topic_id), one.partition), one));
-    let mut known: HashMap<(Uuid, i32), CommittedOffset> = known.collect();
-    let found = wanted.into_iter().map(|(name, id, partitions)| {
+    let known: HashMap<(Uuid, i32), CommittedOffset> = known.collect();
+    let found = wanted.iter().map(|(name, id, partitions)| {
+        let id = *id;
         let known_id = match id.is_nil() {
-            true => client.session.topic_id(&name),
+            true => client.session.topic_id(name),
             false => client.session.topic_name(id).map(|_| id),
         };
-        let is_hidden = id.is_nil() && !client.session.may_describe_topic(&name);
-        let partitions = partitions.into_iter().map(|number| {
+        let is_hidden = id.is_nil() && !client.session.may_describe_topic(name);
+        let partitions = partitions.iter().map(|&number| {
             let committed = match known_id {
                 _ if is_hidden => Err(Code::TopicAuthorizationFailed),
                 None if !id.is_nil() => Err(Code::UnknownTopicId),
                 None => Ok(CommittedOffset::default()),
                 Some(id) if pending.contains(&(id, number)) => Err(Code::UnstableOffsetCommit),
-                Some(id) => Ok(known.remove(&(id, number)).unwrap_or_default()),
+                Some(id) => Ok(known.get(&(id, number)).cloned().unwrap_or_default()),
             };
-            (number, committed)
+            (number, committed.map(Position::from))
         });
-        (name, id, partitions.collect())
+        (name.clone(), id, partitions.collect())
     });
-    Ok(found.collect())
+    found.collect()
 }
 
 pub(in crate::kafka) async fn fetch(
@@ -128,14 +176,12 @@ pub(in crate::kafka) async fn fetch(
                 .map(|one| (one.name, Uuid::nil(), one.partition_indexes))
                 .collect()
         });
-        let found = match read(
-            client,
-            &request.group_id,
-            wanted.clone(),
-            request.require_stable,
-        )
-        .await
-        {
+        let group = [(request.group_id, wanted)];
+        let found = read_all(client, &group, request.require_stable)
+            .await
+            .next();
+        let [(_, wanted)] = group;
+        let found = match found.unwrap_or(Err(Code::UnknownServerError)) {
             // Without an error, the client would reset its offsets.
             Err(code) if version < GROUP_ERROR_VERSION => {
                 let topics = wanted.into_iter().flatten().map(|(name, id, partitions)| {
@@ -154,8 +200,8 @@ pub(in crate::kafka) async fn fetch(
                         let (error_code, one) = response_fields(one);
                         offset_fetch::OffsetFetchResponsePartition {
                             partition_index: number,
-                            committed_offset: one.offset.unwrap_or(-1),
-                            committed_leader_epoch: one.leader_epoch.unwrap_or(-1),
+                            committed_offset: one.offset,
+                            committed_leader_epoch: one.leader_epoch,
                             metadata: Some(one.metadata),
                             error_code,
                         }
@@ -170,18 +216,23 @@ pub(in crate::kafka) async fn fetch(
         }
         return Ok(response);
     }
-    for group in request.groups {
+    let groups = request.groups.into_iter().map(|group| {
         let wanted = group.topics.map(|topics| {
             let topics = topics.into_iter();
             topics
                 .map(|one| (one.name, one.topic_id, one.partition_indexes))
                 .collect()
         });
+        (group.group_id, wanted)
+    });
+    let groups: Vec<_> = groups.collect();
+    let found = read_all(client, &groups, request.require_stable).await;
+    let results = groups.into_iter().zip(found).map(|((group_id, _), found)| {
         let mut entry = offset_fetch::OffsetFetchResponseGroup {
-            group_id: group.group_id,
+            group_id,
             ..offset_fetch::OffsetFetchResponseGroup::default()
         };
-        match read(client, &entry.group_id, wanted, request.require_stable).await {
+        match found {
             Err(code) => entry.error_code = code.number(),
             Ok(found) => {
                 let topics = found.into_iter().map(|(name, topic_id, partitions)| {
@@ -189,8 +240,8 @@ pub(in crate::kafka) async fn fetch(
                         let (error_code, one) = response_fields(one);
                         offset_fetch::OffsetFetchResponsePartitions {
                             partition_index: number,
-                            committed_offset: one.offset.unwrap_or(-1),
-                            committed_leader_epoch: one.leader_epoch.unwrap_or(-1),
+                            committed_offset: one.offset,
+                            committed_leader_epoch: one.leader_epoch,
                             metadata: Some(one.metadata),
                             error_code,
                         }
@@ -204,15 +255,16 @@ pub(in crate::kafka) async fn fetch(
                 entry.topics = topics.collect();
             }
         }
-        response.groups.push(entry);
-    }
+        entry
+    });
+    response.groups = results.collect();
     Ok(response)
 }
 
-fn response_fields(entry: Result<CommittedOffset, Code>) -> (i16, CommittedOffset) {
+fn response_fields(entry: Result<Position, Code>) -> (i16, Position) {
     match entry {
         Ok(entry) => (0, entry),
-        Err(code) => (code.number(), CommittedOffset::default()),
+        Err(code) => (code.number(), CommittedOffset::default().into()),
     }
 }
 

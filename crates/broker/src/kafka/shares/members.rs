@@ -12,6 +12,7 @@ use timberline_proto::v1::{DescribeQueueRequest, QueueMember};
 use super::{failure, state};
 use crate::kafka::Client;
 use crate::kafka::cluster::uuid;
+use crate::kafka::lists::read_each;
 use crate::kafka::response::HandlerResult;
 
 pub(in crate::kafka) async fn heartbeat(
@@ -97,7 +98,7 @@ pub(in crate::kafka) async fn describe(
     _: i16,
 ) -> HandlerResult<describe::Response> {
     let mut response = describe::Response::default();
-    for group_id in request.group_ids {
+    let results = read_each(request.group_ids, |group_id| async move {
         let query = DescribeQueueRequest {
             group_id: group_id.clone(),
             no_lag: true,
@@ -120,7 +121,8 @@ pub(in crate::kafka) async fn describe(
             }
             Err(cause) => (described.error_code, described.error_message) = failure(&cause),
         }
-        response.groups.push(described);
-    }
+        described
+    });
+    response.groups = results.await;
     Ok(response)
 }

@@ -14,6 +14,7 @@ use timberline_proto::v1::{
 
 use super::failure;
 use crate::kafka::cluster::{named, uuid};
+use crate::kafka::lists::read_each;
 use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
@@ -82,7 +83,7 @@ pub(in crate::kafka) async fn describe(
     version: i16,
 ) -> HandlerResult<describe::Response> {
     let mut response = describe::Response::default();
-    for group in request.groups {
+    let results = read_each(request.groups, |group| async move {
         let known = match partitions(client, &group.group_id, version == 0).await {
             Err(cause) if cause.reason == Some(Reason::UnknownGroup) => Ok(Vec::new()),
             known => known,
@@ -109,8 +110,9 @@ pub(in crate::kafka) async fn describe(
                 result.topics = topics.collect();
             }
         }
-        response.groups.push(result);
-    }
+        result
+    });
+    response.groups = results.await;
     Ok(response)
 }
 

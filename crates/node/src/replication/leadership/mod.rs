@@ -56,6 +56,9 @@ struct Claim {
     led_in: Option<u64>,
 }
 
+/// A partition, and the callers that are notified if its leadership is confirmed.
+type PendingCheck = (Arc<Partition>, Vec<tokio::sync::oneshot::Sender<()>>);
+
 /// This broker's view of the cluster.
 pub(crate) struct Topology {
     me: i32,
@@ -81,6 +84,8 @@ pub(crate) struct Topology {
     metadata: OnceLock<(Arc<Partition>, LocalReader)>,
     events: Arc<Events>,
     freshness: MetadataFreshness,
+    /// The checks of leadership that have not begun.
+    pub(super) pending_checks: Mutex<BTreeMap<timberline_storage::ReplicaId, PendingCheck>>,
     disks: disks::Disks,
     pub(crate) space: space::Space,
     pub(crate) stability: Mutex<stability::Stability>,
@@ -96,6 +101,7 @@ impl Topology {
             me,
             brokers: ArcSwap::default(),
             uncommitted_boots: OnceLock::new(),
+            pending_checks: Mutex::default(),
             role: ArcSwap::default(),
             is_role_confirmed: AtomicBool::new(false),
             claims: RwLock::default(),

@@ -121,7 +121,9 @@ pub(super) fn describe_cluster(session: &Session, table: &Table) -> ClusterInfo 
     let node = &session.node;
     let live = node.topology.live_brokers();
     let mut replicas: HashMap<i32, i32> = HashMap::new();
-    for (_, _, partition) in table.partitions() {
+    // Kafka's responses do not have these counts, and its clients ask often.
+    let counted = (!session.caller.is_kafka()).then(|| table.partitions());
+    for (_, _, partition) in counted.into_iter().flatten() {
         for replica in partition.all() {
             *replicas.entry(replica.broker).or_default() += 1;
         }

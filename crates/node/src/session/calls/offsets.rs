@@ -1,6 +1,7 @@
 //! `ListOffsets`: start and end offsets, and lookups by timestamp.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use futures::future::join_all;
 use timberline_proto::error::{ApiError, Reason};
@@ -12,6 +13,7 @@ use timberline_state::metadata::table::id_bytes;
 use timberline_tier::TimeLookup;
 
 use crate::base::api_errors;
+use crate::replication::partition::TopicHandle;
 use crate::replication::tier::Lookups;
 use crate::session::confirm::{is_known, may_be_stale};
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
@@ -34,41 +36,54 @@ pub(super) async fn list(
             format!("a request can contain at most {LIST_ITEMS_MAX} items"),
         ));
     }
-    let known = |item: &ListOffsetsItem| {
-        is_known(&node.directory, item.topic.as_ref(), Some(item.partition))
+    let by_topic = || request.items.chunk_by(|a, b| a.topic == b.topic);
+    let is_known = |items: &[ListOffsetsItem]| {
+        let numbers = || items.iter().map(|item| item.partition);
+        let known = |number| is_known(&node.directory, items[0].topic.as_ref(), number);
+        known(numbers().min()) && known(numbers().max())
     };
     // Known partitions are served even if the broker cannot confirm that its metadata is current.
-    let confirm_error = match request.items.iter().all(known) {
+    let confirm_error = match by_topic().all(is_known) {
         true => None,
         false => node.controller.await_current_metadata().await.err(),
     };
-    let unconfirmed = session.unconfirmed_ends(&request.items).await;
+    let mut topics = Vec::with_capacity(request.items.len());
+    for items in by_topic() {
+        let topic = session.topic(Operation::Describe, items[0].topic.as_ref());
+        topics.extend(std::iter::repeat_n(topic.map_err(Box::new), items.len()));
+    }
+    let unconfirmed = session.unconfirmed_ends(&request.items, &topics).await;
+    let mut topics = topics
+        .into_iter()
+        .zip(unconfirmed)
+        .map(|(topic, is_unconfirmed)| match is_unconfirmed {
+            true => Err(Box::new(api_errors::end_unknown())),
+            false => topic,
+        });
     let lookups = node.replicas.tier.lookups();
     let mut results = Vec::with_capacity(request.items.len());
     let mut by_time = Vec::new();
-    let mut items = request
-        .items
-        .clone()
-        .into_iter()
-        .zip(unconfirmed)
-        .peekable();
-    while items.peek().is_some() {
-        let chunk: Vec<_> = items.by_ref().take(ITEMS_PER_TASK).collect();
+    let request = Arc::new(request);
+    for start in (0..request.items.len()).step_by(ITEMS_PER_TASK) {
+        let topics: Vec<_> = topics.by_ref().take(ITEMS_PER_TASK).collect();
+        let range = start..start + topics.len();
+        let reads_records = request.items[range.clone()]
+            .iter()
+            .any(|item| matches!(item.at, Some(At::TimestampMs(_) | At::NewestTime(_))));
         let (session, confirm_error) = (session.clone(), confirm_error.clone());
-        let lookups = lookups.clone();
-        let found = blocking(move || {
-            let list = |(item, is_unconfirmed)| {
-                list_one(
-                    &session,
-                    &lookups,
-                    item,
-                    is_unconfirmed,
-                    confirm_error.as_ref(),
-                )
-            };
-            chunk.into_iter().map(list).collect::<Vec<_>>()
-        });
-        for (result, lookup) in found.await? {
+        let (lookups, request) = (lookups.clone(), Arc::clone(&request));
+        let list = move || {
+            let list =
+                |(item, topic)| list_one(&session, &lookups, item, topic, confirm_error.as_ref());
+            let items = request.items[range].iter().zip(topics);
+            items.map(list).collect::<Vec<_>>()
+        };
+        let found = match reads_records {
+            true => blocking(list).await?,
+            false => list(),
+        };
+        tokio::task::coop::consume_budget().await;
+        for (result, lookup) in found {
             by_time.extend(lookup.map(|lookup| (results.len(), lookup)));
             results.push(result);
         }
@@ -135,14 +150,14 @@ async fn forward_to_leaders(
 fn list_one(
     session: &Session,
     lookups: &Lookups,
-    item: ListOffsetsItem,
-    is_unconfirmed: bool,
+    item: &ListOffsetsItem,
+    topic: Result<Arc<TopicHandle>, Box<ApiError>>,
     confirm_error: Option<&ApiError>,
 ) -> (ListOffsetsResult, Option<TimeLookup>) {
     let number = item.partition;
-    let found = match is_unconfirmed {
-        true => Err(api_errors::end_unknown()),
-        false => look_up(session, lookups, item),
+    let found = match topic {
+        Ok(topic) => look_up(session, lookups, &topic, item),
+        Err(error) => Err(*error),
     };
     found.unwrap_or_else(|error| {
         let unconfirmed = confirm_error.filter(|_| may_be_stale(&error));
@@ -162,10 +177,10 @@ fn failed(partition: i32, error: &ApiError) -> ListOffsetsResult {
 fn look_up(
     session: &Session,
     lookups: &Lookups,
-    item: ListOffsetsItem,
+    topic: &TopicHandle,
+    item: &ListOffsetsItem,
 ) -> Result<(ListOffsetsResult, Option<TimeLookup>), ApiError> {
-    let topic = session.topic(Operation::Describe, item.topic.as_ref())?;
-    let partition = session.node.replicas.readable(&topic, item.partition)?;
+    let partition = session.node.replicas.readable(topic, item.partition)?;
     let log = &partition.log;
     let ends = match item.at {
         Some(At::Earliest(true) | At::EarliestLocal(true)) => {
@@ -174,8 +189,11 @@ fn look_up(
         }
         _ => partition.authoritative_ends()?,
     };
-    let (local_start, uploaded) = (log.segments().local_start(), log.tier().pointer.uploaded);
-    let is_tiered = topic.config.load().tiering.is_enabled;
+    let (local_start, uploaded) = (
+        || log.segments().local_start(),
+        || log.tier().pointer.uploaded,
+    );
+    let is_tiered = || topic.config.load().tiering.is_enabled;
     let by_time = |time_ms| {
         let lookup = lookups.history(&partition).begin_time_lookup(time_ms);
         (ends.high_watermark, Some(lookup))
@@ -186,15 +204,17 @@ fn look_up(
         Some(At::Stable(true)) => (ends.stable, None),
         Some(At::TimestampMs(time)) => by_time(Some(time)),
         Some(At::NewestTime(true)) => by_time(None),
-        Some(At::EarliestLocal(true)) => (local_start, None),
+        Some(At::EarliestLocal(true)) => (local_start(), None),
         // Uploads for backup are not tiering.
-        Some(At::LatestTiered(true)) if !is_tiered && local_start == ends.log_start => (-1, None),
-        Some(At::LatestTiered(true)) => (uploaded - 1, None),
+        Some(At::LatestTiered(true)) if !is_tiered() && local_start() == ends.log_start => {
+            (-1, None)
+        }
+        Some(At::LatestTiered(true)) => (uploaded() - 1, None),
         Some(At::EarliestPendingUpload(true)) => {
-            let is_pending = is_tiered && local_start < ends.high_watermark;
+            let is_pending = is_tiered() && local_start() < ends.high_watermark;
             (
                 if is_pending {
-                    uploaded.max(ends.log_start)
+                    uploaded().max(ends.log_start)
                 } else {
                     -1
                 },

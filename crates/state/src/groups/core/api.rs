@@ -167,6 +167,12 @@ pub enum Input {
         call: Call,
         group: Arc<str>,
     },
+    /// Reads the same from several groups.
+    ReadEach {
+        call: Call,
+        groups: Vec<Arc<str>>,
+        read: GroupRead,
+    },
     List {
         call: Call,
         prefix: String,
@@ -206,6 +212,17 @@ pub enum Input {
     Topics(Arc<Topics>),
 }
 
+/// What [`Input::ReadEach`] reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GroupRead {
+    /// The description, without offsets.
+    Members,
+    /// All committed offsets.
+    Offsets,
+    /// All committed offsets, unless a transaction has pending ones.
+    StableOffsets,
+}
+
 impl Input {
     /// The request that awaits a response, if any.
     pub fn call(&self) -> Option<Call> {
@@ -219,6 +236,7 @@ impl Input {
             | Input::DeleteOffsets { call, .. }
             | Input::DeleteGroup { call, .. }
             | Input::Describe { call, .. }
+            | Input::ReadEach { call, .. }
             | Input::List { call, .. }
             | Input::Measure { call, .. }
             | Input::Repair { call, .. }
@@ -395,6 +413,8 @@ pub enum GroupResponse {
         active_omitted: usize,
     },
     Description(Box<Description>),
+    /// For each group, the response to its read, or `None` if it needs a request of its own.
+    Each(Vec<Option<GroupResponse>>),
     Classic(Reply),
     Repaired(Repair),
     Redriven(Vec<v1::RedrivePosition>),
@@ -419,8 +439,6 @@ pub struct Output {
     pub changes: Vec<usize>,
     /// Effects in order, released after the records commit.
     pub effects: Vec<Effect>,
-    /// A read requires confirmation that the state is current.
-    pub mark: bool,
     /// A snapshot must be written before the effects are released.
     pub needs_snapshot: bool,
 }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use super::Groups;
-use super::api::{Description, GroupResponse, Measured, MemberView, Summary, rank};
+use super::api::{Description, GroupRead, GroupResponse, Measured, MemberView, Summary, rank};
 use super::group::Group;
 use crate::groups::error::Error;
 
@@ -16,7 +16,7 @@ impl Groups {
             .filter(|group| group.id.starts_with(prefix))
             .map(summary)
             .collect();
-        found.sort_by(|a, b| a.group.cmp(&b.group));
+        found.sort_unstable_by(|a, b| a.group.cmp(&b.group));
         found
     }
 
@@ -60,38 +60,62 @@ impl Groups {
     }
 
     pub(super) fn describe(&self, now_ms: u64, id: &Arc<str>) -> Result<GroupResponse, Error> {
-        let group = self.groups.get(id);
-        let group = group.ok_or_else(|| Error::UnknownGroup(id.to_string()))?;
-        let members = group.members.values().map(|member| MemberView {
-            id: Arc::clone(&member.id),
-            instance: member.instance.clone(),
-            client_id: Arc::clone(&member.client_id),
-            address: Arc::clone(&member.address),
-            rack: Arc::clone(&member.rack),
-            epoch: member.epoch,
-            subscription: Arc::clone(&member.subscription),
-            held: member.held.clone(),
-            target: member.target.clone(),
-            connected: member.link.is_some(),
-            silent_ms: now_ms.saturating_sub(member.last_contact_ms) as i64,
-            session_ms: member.session_ms,
-            classic: None,
-            wait: member.current_wait(now_ms),
-        });
-        let classic = group.classic.views(now_ms);
+        let group = self.known(id)?;
         let offsets = group.all_offsets();
         Ok(GroupResponse::Description(Box::new(Description {
-            summary: summary(group),
-            epoch: group.epoch,
-            dead_letter_topic: group.redrives.dead_letter_topic.clone(),
-            reopened: group.redrives.reopened_count(),
-            rewound_ms: group.rewound_ms,
-            inherited_ago_ms: group.inherited_ms.map(|at| now_ms.saturating_sub(at)),
-            members: members.chain(classic).collect(),
             offsets: offsets
                 .map(|(tp, committed)| (tp, committed.clone()))
                 .collect(),
+            ..without_offsets(group, now_ms)
         })))
+    }
+
+    /// Returns `None` instead of an error.
+    pub(super) fn read(
+        &self,
+        now_ms: u64,
+        id: &Arc<str>,
+        read: GroupRead,
+    ) -> Option<GroupResponse> {
+        let group = self.groups.get(id)?;
+        match read {
+            GroupRead::Members => Some(GroupResponse::Description(Box::new(without_offsets(
+                group, now_ms,
+            )))),
+            GroupRead::StableOffsets if !group.pending.is_empty() => None,
+            _ if group.damage.needs_repair() => None,
+            GroupRead::Offsets | GroupRead::StableOffsets => Some(group.fetch_all()),
+        }
+    }
+}
+
+fn without_offsets(group: &Group, now_ms: u64) -> Description {
+    let members = group.members.values().map(|member| MemberView {
+        id: Arc::clone(&member.id),
+        instance: member.instance.clone(),
+        client_id: Arc::clone(&member.client_id),
+        address: Arc::clone(&member.address),
+        rack: Arc::clone(&member.rack),
+        epoch: member.epoch,
+        subscription: Arc::clone(&member.subscription),
+        held: member.held.clone(),
+        target: member.target.clone(),
+        connected: member.link.is_some(),
+        silent_ms: now_ms.saturating_sub(member.last_contact_ms) as i64,
+        session_ms: member.session_ms,
+        classic: None,
+        wait: member.current_wait(now_ms),
+    });
+    let classic = group.classic.views(now_ms);
+    Description {
+        summary: summary(group),
+        epoch: group.epoch,
+        dead_letter_topic: group.redrives.dead_letter_topic.clone(),
+        reopened: group.redrives.reopened_count(),
+        rewound_ms: group.rewound_ms,
+        inherited_ago_ms: group.inherited_ms.map(|at| now_ms.saturating_sub(at)),
+        members: members.chain(classic).collect(),
+        offsets: Vec::new(),
     }
 }
 

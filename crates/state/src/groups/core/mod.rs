@@ -263,7 +263,6 @@ impl Groups {
             }
             Input::Pending { call, group } => {
                 let response = self.pending(&group);
-                self.out.mark = true;
                 self.out.respond(call, response);
             }
             Input::Fetch {
@@ -272,7 +271,6 @@ impl Groups {
                 selection,
             } => {
                 let result = self.fetch(&group, &selection);
-                self.out.mark = true;
                 self.respond(call, result);
             }
             Input::Reset {
@@ -335,6 +333,10 @@ impl Groups {
             Input::Describe { call, group } => {
                 let result = self.describe(now.mono_ms, &group);
                 self.respond(call, result);
+            }
+            Input::ReadEach { call, groups, read } => {
+                let found = groups.iter().map(|id| self.read(now.mono_ms, id, read));
+                self.out.respond(call, GroupResponse::Each(found.collect()));
             }
         }
     }
@@ -452,10 +454,7 @@ impl StateMachine for Groups {
     }
 
     fn take_output(&mut self) -> machine::Output<Effect> {
-        let mut output = std::mem::take(&mut self.out);
-        if output.mark && output.records.is_empty() {
-            output.records.push(Record::Mark);
-        }
+        let output = std::mem::take(&mut self.out);
         let records = output.records.iter().map(|record| record.encode(false));
         machine::Output {
             records: records.zip(output.atomic_with_previous()).collect(),

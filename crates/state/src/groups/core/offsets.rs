@@ -126,10 +126,7 @@ impl Groups {
     ) -> Result<GroupResponse> {
         let group = self.known(id)?;
         Ok(GroupResponse::Offsets(match selection {
-            OffsetSelection::All => group
-                .all_offsets()
-                .map(|(tp, committed)| (tp, Some(committed.clone())))
-                .collect(),
+            OffsetSelection::All => return Ok(group.fetch_all()),
             OffsetSelection::Selected(topics) => {
                 let mut found = Vec::new();
                 for (topic, partitions) in topics {
@@ -303,6 +300,12 @@ impl Group {
                 && old.leader_epoch == new.leader_epoch
                 && old.metadata == new.metadata
         })
+    }
+
+    pub(super) fn fetch_all(&self) -> GroupResponse {
+        let mut all = Vec::with_capacity(self.offset_count);
+        all.extend((self.all_offsets()).map(|(tp, committed)| (tp, Some(committed.clone()))));
+        GroupResponse::Offsets(all)
     }
 
     pub(super) fn all_offsets(&self) -> impl Iterator<Item = (Tp, &Committed)> {

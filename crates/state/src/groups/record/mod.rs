@@ -115,7 +115,7 @@ pub enum Record {
     Unreadable { group: Arc<str>, bytes: Box<[u8]> },
     /// The metadata revision that assignments depend on. The next coordinator must have it.
     Revision(u64),
-    /// A no-op whose commit confirms leadership.
+    /// A no-op, which releases up to 0.1.5 wrote for each read.
     Mark,
     /// Starts a snapshot of all groups.
     SnapshotBegin,

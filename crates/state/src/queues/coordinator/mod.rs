@@ -210,22 +210,12 @@ impl ShareGroups {
         })
     }
 
-    /// Holds the response until a record commits, which a deposed coordinator cannot achieve.
-    fn confirm_leadership(&mut self) {
-        if self.records.is_empty() {
-            self.records.push((encode("", None), false));
-        }
-    }
-
     fn command(&mut self, now: Now, command: pb::QueueCommand) -> Result<pb::QueueReply, ApiError> {
         let id = command.group_id.as_str();
         let mut reply = pb::QueueReply::default();
         match &command.kind {
             Some(Kind::Heartbeat(heartbeat)) => validate_heartbeat(heartbeat)?,
-            Some(Kind::List(is_confirmed)) => {
-                if *is_confirmed {
-                    self.confirm_leadership();
-                }
+            Some(Kind::List(_)) => {
                 let summaries = self.groups.iter().map(|(id, group)| v1::QueueSummary {
                     group_id: id.clone(),
                     workers: group.workers(now),
@@ -246,7 +236,6 @@ impl ShareGroups {
                 reply.queues = summaries.collect();
                 return Ok(reply);
             }
-            Some(Kind::Describe(true) | Kind::Delete(_)) => self.confirm_leadership(),
             _ => {}
         }
         if command.create && !self.groups.contains_key(id) {

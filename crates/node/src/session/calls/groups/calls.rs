@@ -104,30 +104,41 @@ pub(super) async fn fetch_offsets(
         let error = ApiError::new(Reason::ConcurrentTransactions, reason);
         return Err(error.with_retry_after(PENDING_RETRY_DELAY));
     }
-    let mut names = HashMap::new();
-    let offsets = offsets.into_iter().map(|(tp, committed)| {
-        let name = names
-            .entry(tp.topic)
-            .or_insert_with(|| convert::topic_name(&node.directory, tp.topic));
-        let mut offset = CommittedOffset {
-            topic_id: id_bytes(convert::uuid(tp.topic)),
-            topic: name.clone(),
-            partition: tp.partition as i32,
-            ..CommittedOffset::default()
-        };
-        if let Some(committed) = committed {
-            offset.offset = Some(committed.offset);
-            offset.leader_epoch = committed.leader_epoch;
-            offset.metadata = committed.metadata.into();
-            offset.committed_at_ms = Some(committed.at_ms);
+    Ok(visible_offsets(session, offsets))
+}
+
+/// Omits the topics that the caller may not describe.
+pub(super) fn visible_offsets(
+    session: &Session,
+    mut offsets: Vec<(Tp, Option<Committed>)>,
+) -> FetchOffsetsResponse {
+    let mut visible = Vec::with_capacity(offsets.len());
+    for of_topic in offsets.chunk_by_mut(|(a, _), (b, _)| a.topic == b.topic) {
+        let topic = of_topic[0].0.topic;
+        let name = convert::topic_name(&session.node.directory, topic);
+        if !session.may_describe_topic(&name) {
+            continue;
         }
-        offset
-    });
-    Ok(FetchOffsetsResponse {
-        offsets: offsets
-            .filter(|entry| session.may_describe_topic(&entry.topic))
-            .collect(),
-    })
+        let topic_id = id_bytes(convert::uuid(topic));
+        visible.extend(of_topic.iter_mut().map(|(tp, committed)| {
+            let committed = committed.take();
+            CommittedOffset {
+                topic_id: topic_id.clone(),
+                topic: name.clone(),
+                error: None,
+                partition: tp.partition as i32,
+                offset: committed.as_ref().map(|committed| committed.offset),
+                leader_epoch: committed
+                    .as_ref()
+                    .and_then(|committed| committed.leader_epoch),
+                committed_at_ms: committed.as_ref().map(|committed| committed.at_ms),
+                metadata: committed
+                    .map(|committed| committed.metadata.into())
+                    .unwrap_or_default(),
+            }
+        }));
+    }
+    FetchOffsetsResponse { offsets: visible }
 }
 
 pub(super) async fn reset_offsets(
@@ -242,16 +253,14 @@ pub(super) async fn list_locally(
     let requests = active.iter().map(async |(number, handle)| {
         let prefix = request.prefix.clone();
         let reply = handle.call(|call| Input::List { call, prefix }).await;
-        (*number, reply)
+        let is_current = reply.is_ok() && coordinators.is_confirmed(*number, handle.term).await;
+        (*number, reply, is_current)
     });
     let mut response = ListGroupsResponse::default();
-    for (number, reply) in join_all(requests).await {
-        let term = active.iter().find(|(entry, _)| *entry == number);
-        let term = term.map_or(0, |(_, handle)| handle.term);
+    for (number, reply, is_current) in join_all(requests).await {
         match reply {
-            // A majority has not confirmed this broker's leadership, so leave these groups to the
-            // new coordinator.
-            Ok(GroupResponse::Groups(_)) if !coordinators.is_confirmed(number, term).await => {}
+            // These groups are left to the new coordinator.
+            Ok(GroupResponse::Groups(_)) if !is_current => {}
             Ok(GroupResponse::Groups(groups)) => {
                 response.coordinators.push(number);
                 let groups = groups
@@ -291,24 +300,9 @@ pub(super) async fn describe_group(
             &node.groups.histories.of(&request.group_id),
         ),
     };
-    let members = description.members.iter();
-    let summary = convert::summary(&node.topology, &description.summary);
     let mut response = DescribeGroupResponse {
-        group_id: summary.group_id,
-        state: summary.state,
-        assignor: summary.assignor,
-        classic_kind: summary.classic_kind,
-        group_epoch: description.epoch,
-        coordinator_id: summary.coordinator_id,
-        members: members
-            .map(|entry| convert::member(&node.directory, entry))
-            .collect(),
         partitions: partitions(&node.directory, &description, former),
-        has_hidden_topics: false,
-        dead_letter_topic: Some(description.dead_letter_topic.clone())
-            .filter(|topic| session.may_describe_topic(topic))
-            .unwrap_or_default(),
-        reopened_records: description.reopened as i32,
+        ..without_partitions(session, &description)
     };
     let count = response.partitions.len();
     response
@@ -319,6 +313,31 @@ pub(super) async fn describe_group(
         lag::add(&node.replicas, &mut response.partitions).await;
     }
     Ok(response)
+}
+
+pub(super) fn without_partitions(
+    session: &Session,
+    description: &Description,
+) -> DescribeGroupResponse {
+    let (node, members) = (&session.node, description.members.iter());
+    let summary = convert::summary(&node.topology, &description.summary);
+    DescribeGroupResponse {
+        group_id: summary.group_id,
+        state: summary.state,
+        assignor: summary.assignor,
+        classic_kind: summary.classic_kind,
+        group_epoch: description.epoch,
+        coordinator_id: summary.coordinator_id,
+        members: members
+            .map(|entry| convert::member(&node.directory, entry))
+            .collect(),
+        partitions: Vec::new(),
+        has_hidden_topics: false,
+        dead_letter_topic: Some(description.dead_letter_topic.clone())
+            .filter(|topic| !topic.is_empty() && session.may_describe_topic(topic))
+            .unwrap_or_default(),
+        reopened_records: description.reopened as i32,
+    }
 }
 
 /// All partitions of the topics to which members subscribe, whether or not they are assigned.

@@ -62,7 +62,7 @@ impl Session {
         if claims.is_known_consumer_group(group, handle.term) {
             return Ok(None);
         }
-        let claim = self.claim_consumer_group(handle, group).await?;
+        let claim = Box::pin(self.claim_consumer_group(handle, group)).await?;
         if is_consumer_group(handle, group).await? {
             claims.remember_consumer_group(group, handle.term);
         }

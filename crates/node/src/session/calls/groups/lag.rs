@@ -47,7 +47,7 @@ pub(super) async fn reject_beyond_end(
     }
     for (at, response) in beyond_local_end
         .into_iter()
-        .zip(fetch_positions(&node.replicas, &queries).await)
+        .zip(Box::pin(fetch_positions(&node.replicas, &queries)).await)
     {
         let item = &mut items[at];
         if let Ok(Position { end, .. }) = response

@@ -9,6 +9,7 @@ pub(in crate::session) mod commit;
 pub(in crate::session) mod convert;
 mod evidence;
 pub(super) mod lag;
+mod many;
 mod recreated;
 mod redrives;
 
@@ -119,6 +120,15 @@ pub(super) async fn list(
 ) -> Result<ListGroupsResponse, ApiError> {
     if session.is_from_peer() {
         return calls::list_locally(session, &request).await;
+    }
+    // Kafka clients ask every broker for its own groups.
+    if session.caller.is_kafka() {
+        let local = calls::list_locally(session, &request).await?;
+        if session.node.groups.are_others_remote(&local.coordinators)
+            && session.includes_all_local_coordinators(&local.coordinators)
+        {
+            return Ok(local);
+        }
     }
     session.confirm_metadata().await?;
     // Just after a broker fails, some groups have no coordinator. Wait, so that a partial list is

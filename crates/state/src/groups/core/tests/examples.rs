@@ -512,7 +512,7 @@ fn partial_snapshot_is_ignored() {
 }
 
 #[test]
-fn a_read_waits_for_a_commit_of_its_own() {
+fn a_read_writes_nothing() {
     let mut world = world();
     world
         .commit_as("g", None, vec![item(tp(1, 0), 10)])
@@ -524,10 +524,9 @@ fn a_read_waits_for_a_commit_of_its_own() {
         group: "g".into(),
         selection: OffsetSelection::All,
     });
-    assert!(world.responses.is_empty());
     world.commit();
     assert!(world.responses.contains_key(&call));
-    assert_eq!(world.log.len(), before + 1);
+    assert_eq!(world.log.len(), before);
 }
 
 /// Voting allows a group's assignor to be changed one member at a time.

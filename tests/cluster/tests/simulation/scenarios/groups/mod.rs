@@ -1,6 +1,7 @@
 //! Consumer groups on a cluster: assignment, coordinator failover, offsets and rejected requests.
 
 pub(crate) mod consumer;
+mod reads;
 mod rejections;
 mod scale;
 
