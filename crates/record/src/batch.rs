@@ -190,7 +190,12 @@ impl Batch {
         self.verify_crc()?;
         match self.header.codec() {
             Codec::None => self.inspect_records(&self.bytes[BATCH_HEADER_LEN..], limits),
-            _ => self.inspect_records(&self.decompressed(limits)?.0, limits),
+            codec => {
+                let body = &self.bytes[BATCH_HEADER_LEN..];
+                let (data, _reservation) =
+                    codec.decompress_briefly(body, limits.max_decompressed_bytes)?;
+                self.inspect_records(&data, limits)
+            }
         }
     }
 
@@ -254,15 +259,10 @@ impl Batch {
                 Reservation::default(),
             ));
         }
-        let (data, reservation) = self.decompressed(limits)?;
-        Ok(Records::new(data.into(), self.header, *limits, reservation))
-    }
-
-    fn decompressed(&self, limits: &Limits) -> Result<(Vec<u8>, Reservation)> {
         let body = &self.bytes[BATCH_HEADER_LEN..];
-        self.header
-            .codec()
-            .decompress(body, limits.max_decompressed_bytes)
+        let (data, reservation) =
+            (self.header.codec()).decompress(body, limits.max_decompressed_bytes)?;
+        Ok(Records::new(data.into(), self.header, *limits, reservation))
     }
 
     fn check_counts(&self, limits: &Limits) -> Result<()> {

@@ -117,6 +117,13 @@ impl BatchHeader {
         Ok(header)
     }
 
+    /// Reads only the record count of a batch that is known to be valid.
+    #[inline]
+    #[must_use]
+    pub fn record_count_of(bytes: &[u8]) -> Option<u32> {
+        Some(u32::from_be_bytes(field(bytes.first_chunk()?, 57)))
+    }
+
     /// Encodes the header into 61 bytes without recomputing the checksum.
     #[must_use]
     pub fn encode(&self) -> [u8; BATCH_HEADER_LEN] {
@@ -325,6 +332,7 @@ impl BatchHeader {
 }
 
 /// Returns the `N` bytes at `at`. All field positions used above are within the header.
+#[inline]
 fn field<const N: usize>(raw: &[u8; BATCH_HEADER_LEN], at: usize) -> [u8; N] {
     let mut bytes = [0; N];
     bytes.copy_from_slice(&raw[at..at + N]);

@@ -53,7 +53,7 @@ pub(crate) fn record(bytes: &[u8], at: usize, index: usize, limits: &Limits) -> 
     Ok(raw)
 }
 
-#[inline]
+#[inline(always)]
 fn fields(reader: &mut Reader<'_>, end: usize) -> Result<RawRecord, RecordFlaw> {
     reader.byte()?; // Attributes: none is defined, and Kafka ignores them.
     let timestamp_delta = reader.varlong()?;
@@ -85,7 +85,7 @@ pub(crate) fn header(reader: &mut Reader<'_>) -> Result<RawHeader, RecordFlaw> {
 }
 
 /// Reads a length (−1 for null) and skips that many bytes.
-#[inline]
+#[inline(always)]
 fn nullable(reader: &mut Reader<'_>) -> Result<Option<Range<usize>>, RecordFlaw> {
     let len = reader.varint()?;
     if len == -1 {

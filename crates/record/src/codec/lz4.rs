@@ -27,6 +27,8 @@ const WINDOW_LEN: usize = 64 << 10;
 const STORED: u32 = 1 << 31;
 /// An upper bound on the LZ4 ratio: one match length byte encodes up to 255 bytes.
 const MAX_RATIO: usize = 256;
+/// A block is first decompressed into this multiple of its size, because the space must be zeroed.
+const EXPECTED_RATIO: usize = 8;
 
 /// Compresses `plain` and appends the result to `out`.
 pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<()> {
@@ -57,7 +59,7 @@ pub(super) fn decompress(data: &[u8], limit: usize) -> Result<Vec<u8>> {
     let mut input = Input { rest: data };
     let frame = Frame::read(&mut input)?;
     let mut output = Output {
-        bytes: Vec::new(),
+        bytes: Vec::with_capacity(data.len().saturating_mul(EXPECTED_RATIO).min(limit)),
         len: 0,
         limit,
     };
@@ -174,16 +176,12 @@ impl Output {
     fn block(&mut self, block: &[u8], frame: &Frame) -> Result<()> {
         let possible = frame.max_block_len.min(block.len() * MAX_RATIO);
         let capacity = possible.min(self.limit - self.len);
-        let end = self.len + capacity;
-        if self.bytes.len() < end {
-            self.bytes.resize(end, 0);
-        }
-        let (before, into) = self.bytes[..end].split_at_mut(self.len);
-        let written = if frame.linked_blocks {
-            let window = &before[before.len().saturating_sub(WINDOW_LEN)..];
-            decompress_into_with_dict(block, into, window)
-        } else {
-            decompress_into(block, into)
+        let expected = (block.len() * EXPECTED_RATIO).max(ENCODER_BLOCK_LEN);
+        let written = match self.try_block(block, frame, expected.min(capacity)) {
+            Err(DecompressError::OutputTooSmall { .. }) if expected < capacity => {
+                self.try_block(block, frame, capacity)
+            }
+            written => written,
         };
         match written {
             Ok(written) => self.len += written,
@@ -193,6 +191,25 @@ impl Output {
             Err(error) => return Err(Codec::Lz4.damaged(error)),
         }
         Ok(())
+    }
+
+    fn try_block(
+        &mut self,
+        block: &[u8],
+        frame: &Frame,
+        capacity: usize,
+    ) -> Result<usize, DecompressError> {
+        let end = self.len + capacity;
+        if self.bytes.len() < end {
+            self.bytes.resize(end, 0);
+        }
+        let (before, into) = self.bytes[..end].split_at_mut(self.len);
+        if frame.linked_blocks {
+            let window = &before[before.len().saturating_sub(WINDOW_LEN)..];
+            decompress_into_with_dict(block, into, window)
+        } else {
+            decompress_into(block, into)
+        }
     }
 
     fn stored(&mut self, block: &[u8]) -> Result<()> {

@@ -78,8 +78,23 @@ impl Codec {
     /// Decompresses `data`. Fails if the result exceeds `limit` bytes. May wait for the budget, of
     /// which the caller holds its part while it reads the result.
     pub(crate) fn decompress(self, data: &[u8], limit: usize) -> Result<(Vec<u8>, Reservation)> {
-        let mut reservation = Reservation::for_batch(limit);
-        let mut out = match self {
+        let (mut out, mut reservation) = self.decompress_briefly(data, limit)?;
+        // Records may be long-lived, so release excess capacity.
+        if out.capacity() - out.len() > out.len() / 4 {
+            out.shrink_to_fit();
+        }
+        reservation.resize(out.len());
+        Ok((out, reservation))
+    }
+
+    /// Like [`Codec::decompress`], for a caller that drops the result at once.
+    pub(crate) fn decompress_briefly(
+        self,
+        data: &[u8],
+        limit: usize,
+    ) -> Result<(Vec<u8>, Reservation)> {
+        let reservation = Reservation::for_batch(limit);
+        let out = match self {
             Codec::None if data.len() > limit => return Err(self.too_large(limit)),
             Codec::None => data.to_vec(),
             Codec::Gzip => gzip::decompress(data, limit)?,
@@ -87,11 +102,6 @@ impl Codec {
             Codec::Lz4 => lz4::decompress(data, limit)?,
             Codec::Zstd => zstandard::decompress(data, limit)?,
         };
-        // Records may be long-lived, so release excess capacity.
-        if out.capacity() - out.len() > out.len() / 4 {
-            out.shrink_to_fit();
-        }
-        reservation.resize(out.len());
         Ok((out, reservation))
     }
 

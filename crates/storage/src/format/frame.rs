@@ -265,12 +265,14 @@ pub fn leader_epoch(term: u64) -> i32 {
     i32::try_from(term).unwrap_or(i32::MAX)
 }
 
+#[inline]
 fn u32_at(bytes: &[u8; FRAME_HEADER_LEN], at: usize) -> u32 {
     let mut out = [0; 4];
     out.copy_from_slice(&bytes[at..at + 4]);
     u32::from_le_bytes(out)
 }
 
+#[inline]
 fn u64_at(bytes: &[u8; FRAME_HEADER_LEN], at: usize) -> u64 {
     let mut out = [0; 8];
     out.copy_from_slice(&bytes[at..at + 8]);

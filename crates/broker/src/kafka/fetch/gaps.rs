@@ -17,11 +17,15 @@ const COMMIT_VALUE: [u8; 6] = [0; 6];
 
 /// Removes the batches that have no record at or after `from`.
 pub(super) fn remove_empty(batches: &mut Vec<Bytes>, from: i64) {
-    batches.retain(|batch| match BatchHeader::decode(batch) {
-        Ok(header) if header.record_count == 0 => false,
-        Ok(header) if header.base_offset < from => last_record(&header, batch) >= from,
-        _ => true,
-    });
+    // Only the first batch can begin before `from`.
+    let ends_before = |batch: &Bytes| {
+        BatchHeader::decode(batch)
+            .is_ok_and(|header| header.base_offset < from && last_record(&header, batch) < from)
+    };
+    if batches.first().is_some_and(ends_before) {
+        batches.remove(0);
+    }
+    batches.retain(|batch| BatchHeader::record_count_of(batch) != Some(0));
 }
 
 /// Shortens a batch's offset range to its last record, so that the client fetches the gap after it.

@@ -25,6 +25,9 @@ const FOLLOWER_FETCH_VERSION: i16 = 11;
 /// offsets scanned so far.
 const EMPTY_READS_MAX: usize = 256;
 
+/// Below this size, copying a batch is cheaper than passing it to the kernel as a buffer of its own.
+const JOINED_BATCH_BYTES_MAX: usize = 1024;
+
 /// Identifies a partition in wakeup notifications. Never reused, so that a late wakeup is harmless.
 pub(super) type Key = u64;
 
@@ -278,7 +281,7 @@ impl FetchPartition {
         if fits {
             budget.used += bytes;
             pending.bytes += bytes;
-            pending.batches.extend(batches);
+            join_small(batches, &mut pending.batches);
             let aborted = aborted.iter().map(|aborted| fetch::AbortedTransaction {
                 producer_id: aborted.producer_id,
                 first_offset: aborted.first,
@@ -328,6 +331,18 @@ impl FetchPartition {
             self.reported = Some(ends);
         }
         Some(data)
+    }
+}
+
+/// Appends the batches, with each run of small ones copied into one buffer. They are still in the
+/// processor's cache, and the response is written with few buffers.
+fn join_small(batches: Vec<Bytes>, into: &mut Vec<Bytes>) {
+    let is_small = |batch: &Bytes| batch.len() < JOINED_BATCH_BYTES_MAX;
+    for run in batches.chunk_by(|a, b| is_small(a) && is_small(b)) {
+        into.push(match run {
+            [batch] => batch.clone(),
+            run => run.concat().into(),
+        });
     }
 }
 
