@@ -36,7 +36,7 @@ pub use group::{
     Role, SnapshotOffer, Tick, View,
 };
 pub use liveness::{ShardLiveness, shard_for_replica};
-pub use log_store::{Frames, LogStore, Proposal, Staged};
+pub use log_store::{Frames, LogStore, Proposal, SHARED_WRITE_BYTES_MAX, Staged};
 pub use membership::{Change, ConfigEntry, MEMBERS_MAX, Member, Membership};
 pub use message::{
     Append, AppendReply, Body, Candidacy, Envelope, Frame, Mismatch, NodeId, SnapshotMark,

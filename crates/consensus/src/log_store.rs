@@ -15,11 +15,17 @@ use crate::message::{Frame, SnapshotMark};
 /// Bytes reserved per entry for the frame header, padding and segment overhead.
 const ENTRY_OVERHEAD_BYTES: u64 = 4096;
 
+/// A frame's header and padding.
+const FRAME_OVERHEAD_BYTES: usize = timberline_storage::FRAME_HEADER_LEN + 8;
+/// Entries share a write up to this many bytes of payload. Larger writes save little, and a segment
+/// ends early if it lacks room for a whole write.
+pub const SHARED_WRITE_BYTES_MAX: usize = 128 << 10;
+
 /// An entry that a leader can append.
 #[derive(Clone, Debug)]
 pub enum Proposal {
-    /// A validated client batch.
-    Batch(Batch),
+    /// Validated client batches that share a write. Each becomes an entry.
+    Batches(Vec<Batch>),
     /// A command for a replicated state machine.
     Command(Bytes),
     /// Advances the log start to this offset, because of retention or a trim request.
@@ -36,12 +42,23 @@ impl Proposal {
     /// The payload size in bytes.
     pub fn len(&self) -> usize {
         match self {
-            Proposal::Batch(batch) => batch.bytes().len(),
+            Proposal::Batches(batches) => batches
+                .iter()
+                .map(|batch| batch.bytes().len() + FRAME_OVERHEAD_BYTES)
+                .sum(),
             Proposal::Command(payload) => payload.len(),
             Proposal::LogStart(_) => 8,
             Proposal::Marker(_) => MARKER_LEN_MAX,
             Proposal::Decision(_) => Decision::LEN,
             Proposal::Tier(_) => TierPointer::LEN_MAX,
+        }
+    }
+
+    /// The number of entries that it becomes.
+    pub(crate) fn entries(&self) -> usize {
+        match self {
+            Proposal::Batches(batches) => batches.len(),
+            _ => 1,
         }
     }
 
@@ -99,7 +116,7 @@ pub trait LogStore: Send {
     fn reserve_replicated(&self, _kind: EntryKind, bytes: u64) -> Result<(), Error> {
         self.reserve(bytes)
     }
-    /// Appends a leader's entry.
+    /// Appends a leader's entries, and returns the location of the last.
     ///
     /// # Errors
     /// Storage errors.
@@ -115,11 +132,11 @@ pub trait LogStore: Send {
         payload: Bytes,
         now_ms: i64,
     ) -> Result<Appended, Error>;
-    /// Appends a follower's copy of an entry.
+    /// Appends a follower's copy of an entry, or of several batches of one term.
     ///
     /// # Errors
     /// Storage errors, including a log that diverges from the leader's (INV-4).
-    fn append_frame(&self, frame: &Frame) -> Result<(), Error>;
+    fn append_frames(&self, frames: &[Frame]) -> Result<(), Error>;
     /// Removes all entries after the index.
     ///
     /// # Errors
@@ -260,7 +277,7 @@ impl LogStore for Arc<RaftLog> {
 
     fn append(&self, term: u64, proposal: &Proposal, now_ms: i64) -> Result<Appended, Error> {
         match proposal {
-            Proposal::Batch(batch) => self.append_batch(term, batch, now_ms),
+            Proposal::Batches(batches) => self.append_batches(term, batches, now_ms),
             Proposal::Command(payload) => {
                 RaftLog::append(self, term, EntryKind::Command, payload.clone(), now_ms)
             }
@@ -281,8 +298,11 @@ impl LogStore for Arc<RaftLog> {
         RaftLog::append(self, term, kind, payload, now_ms)
     }
 
-    fn append_frame(&self, frame: &Frame) -> Result<(), Error> {
-        RaftLog::append_frame(self, &frame.header, frame.payload.clone()).map(drop)
+    fn append_frames(&self, frames: &[Frame]) -> Result<(), Error> {
+        let frames = frames
+            .iter()
+            .map(|frame| (&frame.header, frame.payload.clone()));
+        RaftLog::append_frames(self, &frames.collect::<Vec<_>>()).map(drop)
     }
 
     fn truncate_after(&self, index: u64) -> Result<(), Error> {

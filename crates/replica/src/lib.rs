@@ -39,7 +39,7 @@ use timberline_storage::{RaftLog, ReplicaId};
 pub use host::{CatchUp, Fault, Host, OfferedSnapshot, Permit};
 pub use leadership::{Follower, LeaderState, Progress};
 pub use rejection::{Acked, Acknowledgement, Rejection, TransactionFault, epoch_of};
-pub use replica::{DelayCheck, Replica, WriteOptions, WriteOrigin};
+pub use replica::{DelayCheck, Replica, Write, WriteOptions, WriteOrigin};
 pub use replicas::{Replicas, SendCapacity};
 pub use succession::{Election, Reason};
 

@@ -13,7 +13,7 @@ use crate::bugs::Bug;
 use crate::heartbeats::ShardHeartbeats;
 use crate::host::Host;
 use crate::rejection::Rejection;
-use crate::replica::{BurstContext, Outbox, Replica, WriteOptions};
+use crate::replica::{BurstContext, Outbox, Replica, Write, WriteOptions};
 use crate::send_queue::SendQueues;
 use crate::ticks::Ticks;
 use crate::{LogGroup, METADATA_REPLICA, Now, Settings};
@@ -204,13 +204,25 @@ impl<O: Host> Replicas<O> {
         waiter: O::Waiter,
         host: &mut O,
     ) -> Result<(), O::Waiter> {
-        let mut waits = Some(waiter);
-        self.with(replica, host, |replica, context| {
-            if let Some(waiter) = waits.take() {
-                replica.write(batch, options, waiter, context);
-            }
+        let mut writes = std::iter::once(Write {
+            batch,
+            options,
+            waiter,
         });
-        waits.map_or(Ok(()), Err)
+        self.write_all(replica, &mut writes, host);
+        writes.next().map_or(Ok(()), |write| Err(write.waiter))
+    }
+
+    /// Writes or rejects client batches, in order. Takes none if this shard does not host the replica.
+    pub fn write_all(
+        &mut self,
+        replica: ReplicaId,
+        writes: &mut impl Iterator<Item = Write<O::Waiter>>,
+        host: &mut O,
+    ) {
+        self.with(replica, host, |replica, context| {
+            replica.write_all(writes, context)
+        });
     }
 
     /// Appends a command only in `term`, since later leaders may have changed the state it was

@@ -91,6 +91,8 @@ rare_paths! {
     RepairedTail,
     /// A coordinator's snapshot replaces its log.
     CoordinatorSnapshot,
+    /// Several batches share a leader's write.
+    SharedWrite,
     /// A batch is recognized as a retry.
     DuplicateBatch,
     /// A pipelined batch arrives after its predecessor was rejected.

@@ -49,6 +49,7 @@ mod system;
 mod verify;
 pub mod wakeups;
 
+pub use raft::scheduler::IdleFlusher;
 pub use timberline_record::Ages;
 
 pub use crate::budget::IoBudget;

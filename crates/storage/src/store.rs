@@ -350,6 +350,11 @@ impl Store {
         self.shared().poisoned().map(str::to_owned)
     }
 
+    /// A handle for running short work on a flusher thread. It does not keep the store open.
+    pub fn idle_flusher(&self) -> crate::IdleFlusher {
+        crate::IdleFlusher(Arc::downgrade(self.scheduler()))
+    }
+
     /// Checks liveness by having the flusher run `callback` on its next iteration. The callback
     /// must not block and is dropped during shutdown. A caller should have at most one pending.
     pub fn probe_flusher(&self, callback: impl FnOnce() + Send + 'static) {

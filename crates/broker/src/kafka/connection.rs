@@ -18,6 +18,7 @@ use timberline_kafka::Head;
 use timberline_kafka::messages::produce;
 use timberline_node::{Caller, Connection, Flow, LogLimiter, Session, wakeups};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 
@@ -108,6 +109,8 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
     };
     let both = async {
         tokio::select! {
+            // See `ResponseQueue::receive`.
+            biased;
             why = reading => tracing::debug!(%peer, why, "connection closed"),
             _ = write(pending, output) => {}
         }
@@ -205,11 +208,21 @@ impl ResponseQueue {
         }
     }
 
+    /// Waits for a request without registering for a wake-up, because the task polls its writer after
+    /// its reader anyway. A task that wakes itself also wakes another runtime thread.
+    async fn receive(&mut self) -> Option<(Pending, ReceivePermit)> {
+        std::future::poll_fn(|_| match self.pending.try_recv() {
+            Err(TryRecvError::Empty) => Poll::Pending,
+            received => Poll::Ready(received.ok()),
+        })
+        .await
+    }
+
     /// Returns the next response to await. An offset commit also starts the commits directly after
     /// it.
     async fn next(&mut self) -> Option<(ResponseFuture, ReceivePermit)> {
         let mut next = match self.begun.is_empty() {
-            true => Some(self.pending.recv().await?),
+            true => Some(self.receive().await?),
             false => None,
         };
         while let Some((pending, permit)) = next.take() {

@@ -6,8 +6,9 @@ use timberline_storage::{EntryKind, Error, HardState};
 use super::propose::conf_change;
 use super::{Group, Output, Stage};
 use crate::bugs::Bug;
-use crate::log_store::LogStore;
+use crate::log_store::{LogStore, SHARED_WRITE_BYTES_MAX};
 use crate::membership::ConfigEntry;
+use crate::message::Frame;
 use crate::raft_storage::conf_state;
 
 /// The raft-rs entry buffer shrinks to this capacity after each iteration, because catching up can
@@ -147,8 +148,9 @@ impl<S: LogStore> Group<S> {
         let installed = Some(ready.snapshot().get_metadata().index).filter(|&index| index > 0);
         let awaited = installed.filter(|_| !self.has_bug(Bug::InstallEarly));
         let mut last_index = entries.last().map(|entry| entry.index).or(awaited);
-        for entry in &entries {
-            self.write(entry, now_ms)?;
+        let mut rest = entries.as_slice();
+        while let [entry, later @ ..] = rest {
+            rest = &later[self.write(entry, later, now_ms)?..];
         }
         let store = self.raw.raft.mut_store();
         store.last_index = store.end();
@@ -204,16 +206,17 @@ impl<S: LogStore> Group<S> {
             && !message.reject
     }
 
-    /// Writes one entry unless it is already in the log, as a leader's own proposals are.
-    fn write(&mut self, entry: &Entry, now_ms: i64) -> Result<(), String> {
+    /// Writes one entry unless it is already in the log, as a leader's own proposals are. Returns how
+    /// many of the `later` entries have shared the write.
+    fn write(&mut self, entry: &Entry, later: &[Entry], now_ms: i64) -> Result<usize, String> {
         let (index, term) = (entry.index, entry.term);
         if self.resolve_deferred(index, term, now_ms)? {
-            return Ok(());
+            return Ok(0);
         }
         let last = self.log().last_index();
         if index <= last {
             if self.log().term_at(index) == Some(term) {
-                return Ok(());
+                return Ok(0);
             }
             self.log()
                 .truncate_after(index - 1)
@@ -226,18 +229,40 @@ impl<S: LogStore> Group<S> {
                 return Err(format!("entry {index} came without its payload"));
             }
             if self.defer(index, term) {
-                return Ok(());
+                return Ok(0);
             }
             let written = self.write_noop(term, now_ms);
-            return self.record_write_result(written).map_err(failed);
+            return self
+                .record_write_result(written)
+                .map(|()| 0)
+                .map_err(failed);
         };
-        let written = self.log().append_frame(&frame);
-        self.record_write_result(written).map_err(failed)?;
-        if frame.header.kind == EntryKind::Config {
-            let store = self.raw.raft.mut_store();
-            store.configs.insert(index, frame.payload);
+        let (kind, mut bytes) = (frame.header.kind, frame.payload.len());
+        let mut frames = vec![frame];
+        for next in later
+            .iter()
+            .take_while(|next| kind == EntryKind::Data && next.term == term)
+        {
+            let shares_write = |frame: &Frame| {
+                bytes += frame.payload.len();
+                frame.header.kind == EntryKind::Data && bytes <= SHARED_WRITE_BYTES_MAX
+            };
+            if !self
+                .incoming
+                .get(&(next.index, term))
+                .is_some_and(shares_write)
+            {
+                break;
+            }
+            frames.extend(self.incoming.remove(&(next.index, term)));
         }
-        Ok(())
+        let written = self.log().append_frames(&frames);
+        self.record_write_result(written).map_err(failed)?;
+        if kind == EntryKind::Config {
+            let store = self.raw.raft.mut_store();
+            store.configs.insert(index, frames[0].payload.clone());
+        }
+        Ok(frames.len() - 1)
     }
 
     /// Records whether a failed write can be retried. In that case nothing was written, because a

@@ -34,7 +34,7 @@ impl<S: LogStore> Group<S> {
             log.reserve(proposal.len() as u64)?;
         }
         let appended = log.append(self.term(), proposal, now_ms)?;
-        self.propose_stub(appended, EntryType::EntryNormal, bytes::Bytes::new())?;
+        self.propose_stubs(appended, vec![Entry::default(); proposal.entries()])?;
         Ok(appended)
     }
 
@@ -61,20 +61,16 @@ impl<S: LogStore> Group<S> {
         Ok(())
     }
 
-    /// Passes an appended entry, without its payload, to raft-rs.
-    fn propose_stub(
+    /// Passes the entries that end with `appended` to raft-rs, without the payloads of batches.
+    fn propose_stubs(
         &mut self,
         appended: Appended,
-        kind: EntryType,
-        data: bytes::Bytes,
+        entries: Vec<Entry>,
     ) -> Result<(), ProposalRejection> {
-        let mut entry = Entry::default();
-        entry.set_entry_type(kind);
-        entry.data = data;
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.options.node;
-        message.set_entries(vec![entry].into());
+        message.set_entries(entries.into());
         self.run_guarded("proposing", |group| {
             group.raw.raft.step(message).map_err(|e| e.to_string())?;
             let last = group.raw.raft.raft_log.last_index();
@@ -143,7 +139,10 @@ impl<S: LogStore> Group<S> {
                 .append_internal(self.term(), EntryKind::Config, payload.clone(), now_ms)?;
         let store = self.raw.raft.mut_store();
         store.configs.insert(appended.index, payload);
-        self.propose_stub(appended, EntryType::EntryConfChangeV2, data.into())?;
+        let mut stub = Entry::default();
+        stub.set_entry_type(EntryType::EntryConfChangeV2);
+        stub.data = data.into();
+        self.propose_stubs(appended, vec![stub])?;
         Ok(appended.index)
     }
 

@@ -190,7 +190,7 @@ fn a_learner_joins_over_segments_and_keeps_them_through_a_power_loss() {
     leader.run_until_idle();
     let propose = |leader: &mut Node, range: std::ops::Range<u32>| {
         for n in range {
-            let batch = Proposal::Batch(batch(n));
+            let batch = Proposal::Batches(vec![batch(n)]);
             leader.group.propose(&batch, 2).unwrap();
         }
         leader.run_until_idle();

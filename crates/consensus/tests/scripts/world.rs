@@ -268,7 +268,10 @@ impl LogStore for MemLog {
         Ok(self.disk().push(kind, term, payload))
     }
 
-    fn append_frame(&self, frame: &Frame) -> Result<(), Error> {
+    fn append_frames(&self, frames: &[Frame]) -> Result<(), Error> {
+        let [frame] = frames else {
+            return Err(Error::Refused("scripts write commands".into()));
+        };
         let mut disk = self.disk();
         let chain = disk
             .frames

@@ -234,6 +234,7 @@ impl BaseComponents {
             what: "starting the shard threads",
             why: error.to_string(),
         })?;
+        shards.use_flusher(&store);
         Ok(BaseComponents {
             tls,
             lifecycle: Arc::clone(lifecycle),

@@ -1,6 +1,6 @@
 //! Appends client batches (after sequence checks), commands and trims.
 
-use timberline_consensus::{Proposal, ProposalRejection};
+use timberline_consensus::{Proposal, ProposalRejection, SHARED_WRITE_BYTES_MAX};
 use timberline_record::{Batch, BatchHeader};
 use timberline_runtime::RarePath;
 use timberline_storage::{Appended, Decision, Error, SequenceCheck};
@@ -71,7 +71,7 @@ pub enum DelayCheck {
 }
 
 /// How a batch is written.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteOptions {
     /// Where the batch comes from.
     pub origin: WriteOrigin,
@@ -85,46 +85,174 @@ pub struct WriteOptions {
     pub acknowledgement: Acknowledgement,
 }
 
+/// Limits the search for a producer's previous batch in a shared write.
+const SHARED_WRITE_BATCHES_MAX: usize = 64;
+
+/// A client's batch, and the recipient of its response.
+pub struct Write<W> {
+    /// The validated batch.
+    pub batch: Batch,
+    /// How it is written.
+    pub options: WriteOptions,
+    /// The recipient of the response.
+    pub waiter: W,
+}
+
+/// A batch that has passed the checks.
+enum Admitted {
+    /// The response has the original's position.
+    Duplicate(Acked),
+    /// The batch is to be appended at this time.
+    New { now_ms: i64 },
+}
+
 impl<O: Host> Replica<O> {
-    /// Writes or rejects a client batch.
-    pub(crate) fn write(
+    /// Writes or rejects client batches. Small ones share a write and a Raft step.
+    pub(crate) fn write_all(
         &mut self,
-        batch: Batch,
-        options: WriteOptions,
-        mut waiter: O::Waiter,
+        writes: &mut dyn Iterator<Item = Write<O::Waiter>>,
         context: &mut BurstContext<'_, O>,
     ) {
-        match self.admit(batch, options, context) {
-            Ok(acked) if acked.duplicate && context.settings.has_bug(Bug::AckDuplicateEarly) => {
-                context.host.respond(&self.partition, waiter, Ok(acked));
+        let mut writes = writes.peekable();
+        while let Some(first) = writes.next() {
+            let now_ms = match self.admit(first.batch.header(), first.options, context) {
+                Ok(Admitted::New { now_ms }) => now_ms,
+                Ok(Admitted::Duplicate(acked)) => {
+                    self.acknowledge(first, acked, context);
+                    continue;
+                }
+                Err(error) => {
+                    self.reject(first, error, context);
+                    continue;
+                }
+            };
+            let (mut bytes, mut shared) = (first.batch.bytes().len(), vec![first]);
+            while let Some(next) = writes.next_if(|next| {
+                bytes += next.batch.bytes().len();
+                bytes <= SHARED_WRITE_BYTES_MAX && self.may_share(&shared, next)
+            }) {
+                RarePath::SharedWrite.reach();
+                shared.push(next);
             }
-            Ok(acked) => {
-                context.host.appended(&mut waiter);
-                self.respond_when_committed(acked, Some(waiter));
-            }
-            Err(error) => context.host.respond(&self.partition, waiter, Err(error)),
+            self.append_admitted(shared, now_ms, context);
         }
     }
 
-    /// Admits the batch and tracks retriable rejections.
-    fn admit(
-        &mut self,
-        batch: Batch,
-        options: WriteOptions,
-        context: &mut BurstContext<'_, O>,
-    ) -> Result<Acked, Rejection> {
-        let header = *batch.header();
-        let admitted = self.check_and_propose(batch, options, context);
-        if options.origin.is_pipelined() && header.producer_id >= 0 {
-            match &admitted {
-                Ok(acked) if !acked.duplicate => self.missing.written(header.producer_id),
-                Err(error) if error.is_retriable() => {
-                    self.missing.record_rejection(&header, context.now.at)
-                }
-                _ => {}
+    /// Whether `next` would be admitted after the `earlier` batches, which are not in the log yet.
+    /// Only the plainest cases qualify; any other batch is checked once the log has those.
+    fn may_share(&self, earlier: &[Write<O::Waiter>], next: &Write<O::Waiter>) -> bool {
+        let (header, options) = (next.batch.header(), next.options);
+        if earlier.len() == SHARED_WRITE_BATCHES_MAX
+            || earlier[0].options != options
+            || options.origin.keeps_offsets()
+            || options.delay_check.is_some()
+        {
+            return false;
+        }
+        let (id, epoch) = (header.producer_id, header.producer_epoch);
+        if id < 0 {
+            return true;
+        }
+        let mut headers = earlier.iter().map(|write| write.batch.header());
+        match headers.rfind(|earlier| earlier.producer_id == id) {
+            Some(previous) => {
+                let sequence = previous.base_sequence.checked_add(previous.record_count);
+                (
+                    previous.producer_epoch,
+                    sequence,
+                    previous.is_transactional(),
+                ) == (epoch, Some(header.base_sequence), header.is_transactional())
+            }
+            // New producers and transactions count against limits.
+            None => {
+                let log = self.log();
+                log.last_of_producer(id, epoch).is_some()
+                    && log.check_producer(header) == SequenceCheck::Accept
+                    && log.transaction_of(id).open_epoch
+                        == header.is_transactional().then_some(epoch)
             }
         }
-        admitted
+    }
+
+    /// Proposes batches that have the same options.
+    fn append_admitted(
+        &mut self,
+        writes: Vec<Write<O::Waiter>>,
+        now_ms: i64,
+        context: &mut BurstContext<'_, O>,
+    ) {
+        let options = writes[0].options;
+        let stamp = |write: &Write<O::Waiter>| match options.log_append_time {
+            true => (write.batch.clone()).with_header(write.batch.with_log_append_time(now_ms)),
+            false => Ok(write.batch.clone()),
+        };
+        let batches = writes.iter().map(stamp).collect::<Result<_, _>>();
+        let proposed = (batches.map_err(Rejection::Record))
+            .and_then(|batches| self.propose_at(&Proposal::Batches(batches), now_ms, context));
+        let last = match proposed {
+            Ok(last) => last,
+            Err(error) => {
+                let mut writes = writes.into_iter();
+                if let Some(first) = writes.next() {
+                    self.reject(first, error, context);
+                }
+                // The others were admitted only as successors of the first.
+                return writes
+                    .for_each(|write| self.write_all(&mut std::iter::once(write), context));
+            }
+        };
+        let span = |write: &Write<O::Waiter>| i64::from(write.batch.header().last_offset_delta) + 1;
+        let earlier = &writes[..writes.len() - 1];
+        let mut acked = Acked {
+            base_offset: last.base_offset - earlier.iter().map(span).sum::<i64>(),
+            log_append_time_ms: options.log_append_time.then_some(now_ms),
+            acknowledgement: options.acknowledgement,
+            ..self.acked_at(last.index - earlier.len() as u64)
+        };
+        for write in writes {
+            let (header, offsets) = (write.batch.header(), span(&write));
+            debug_assert!(
+                !options.origin.keeps_offsets() || acked.base_offset == header.base_offset,
+                "a copy keeps its offsets"
+            );
+            if options.origin.is_pipelined() && header.producer_id >= 0 {
+                self.missing.written(header.producer_id);
+            }
+            self.acknowledge(write, acked, context);
+            acked.index += 1;
+            acked.base_offset += offsets;
+        }
+    }
+
+    fn acknowledge(
+        &mut self,
+        mut write: Write<O::Waiter>,
+        acked: Acked,
+        context: &mut BurstContext<'_, O>,
+    ) {
+        if acked.duplicate && context.settings.has_bug(Bug::AckDuplicateEarly) {
+            return context
+                .host
+                .respond(&self.partition, write.waiter, Ok(acked));
+        }
+        context.host.appended(&mut write.waiter);
+        self.respond_when_committed(acked, Some(write.waiter));
+    }
+
+    /// Responds with an error, and tracks a batch whose retry is expected.
+    fn reject(
+        &mut self,
+        write: Write<O::Waiter>,
+        error: Rejection,
+        context: &mut BurstContext<'_, O>,
+    ) {
+        let header = write.batch.header();
+        if write.options.origin.is_pipelined() && header.producer_id >= 0 && error.is_retriable() {
+            self.missing.record_rejection(header, context.now.at);
+        }
+        context
+            .host
+            .respond(&self.partition, write.waiter, Err(error));
     }
 
     /// Whether the log's delay would count from a time that may be wrong.
@@ -141,13 +269,13 @@ impl<O: Host> Replica<O> {
         }
     }
 
-    /// Checks the sequence and proposes the batch. A duplicate returns its original's position.
-    fn check_and_propose(
+    /// Checks the leadership, the batch's sequence and transaction, and the limits.
+    fn admit(
         &mut self,
-        batch: Batch,
+        header: &BatchHeader,
         options: WriteOptions,
         context: &mut BurstContext<'_, O>,
-    ) -> Result<Acked, Rejection> {
+    ) -> Result<Admitted, Rejection> {
         // Only the leader's sequences are authoritative.
         self.group
             .check_leader()
@@ -163,8 +291,7 @@ impl<O: Host> Replica<O> {
         if self.lacks_time(context) {
             return Err(Rejection::TimeUnknown);
         }
-        let log_append_time = options.log_append_time;
-        let header = *batch.header();
+        let header = *header;
         let log = self.log();
         if origin.keeps_offsets() && header.base_offset != log.segments().end_offset() {
             return Err(Rejection::OffsetMismatch {
@@ -174,11 +301,6 @@ impl<O: Host> Replica<O> {
         }
         let last_ms = log.last_append_time_ms();
         let now_ms = context.host.append_time_ms(context.now.ms, last_ms);
-        let mut acked = Acked {
-            log_append_time_ms: log_append_time.then_some(now_ms),
-            acknowledgement: options.acknowledgement,
-            ..self.acked_at(0)
-        };
         let check = match is_restored || context.settings.has_bug(Bug::SkipSequences) {
             true => SequenceCheck::Accept,
             false => log.check_producer(&header),
@@ -205,11 +327,13 @@ impl<O: Host> Replica<O> {
                 append_time_ms,
             } => {
                 RarePath::DuplicateBatch.reach();
-                acked.index = index;
-                acked.base_offset = base_offset;
-                acked.duplicate = true;
-                acked.log_append_time_ms = log_append_time.then_some(append_time_ms);
-                return Ok(acked);
+                return Ok(Admitted::Duplicate(Acked {
+                    base_offset,
+                    duplicate: true,
+                    log_append_time_ms: options.log_append_time.then_some(append_time_ms),
+                    acknowledgement: options.acknowledgement,
+                    ..self.acked_at(index)
+                }));
             }
             rejected => return Err(Rejection::Sequence(Box::new(header), rejected)),
         }
@@ -231,20 +355,7 @@ impl<O: Host> Replica<O> {
             self.check_transaction(&header, origin.transaction())?;
         }
         self.check_space(context)?;
-        let batch = if log_append_time {
-            let stamped = batch.with_log_append_time(now_ms);
-            batch.with_header(stamped).map_err(Rejection::Record)?
-        } else {
-            batch
-        };
-        let proposed = self.propose_at(&Proposal::Batch(batch), now_ms, context)?;
-        debug_assert!(
-            !origin.keeps_offsets() || proposed.base_offset == header.base_offset,
-            "a copy keeps its offsets"
-        );
-        acked.index = proposed.index;
-        acked.base_offset = proposed.base_offset;
-        Ok(acked)
+        Ok(Admitted::New { now_ms })
     }
 
     fn early(&self, header: &BatchHeader, context: &BurstContext<'_, O>) -> Rejection {

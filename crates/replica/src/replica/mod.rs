@@ -27,7 +27,7 @@ use timberline_consensus::{
 };
 use timberline_storage::{Ages, EntryKind, RaftLog, ReplicaId};
 
-pub use self::append::{DelayCheck, WriteOptions, WriteOrigin};
+pub use self::append::{DelayCheck, Write, WriteOptions, WriteOrigin};
 
 use self::missing::Missing;
 use self::responses::Pending;

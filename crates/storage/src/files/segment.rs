@@ -653,16 +653,16 @@ impl Segment {
         Ok(())
     }
 
-    /// Writes one frame at the end. The caller has reserved the space and opened the file.
+    /// Writes whole frames at the end. The caller has reserved the space and opened the file.
     pub(crate) fn append(
         self: &Arc<Self>,
         shared: &Shared,
         handle: Arc<Handle>,
-        [head, body, padding]: [&[u8]; 3],
+        mut bufs: Vec<&[u8]>,
         len: u64,
     ) -> Result<()> {
         let pos = self.end();
-        let bufs = [head, body, padding, rest_of_page(shared, pos, len)];
+        bufs.push(rest_of_page(shared, pos, len));
         handle
             .file
             .write_at(pos, &bufs)

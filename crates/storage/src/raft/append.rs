@@ -20,6 +20,7 @@ use crate::format::frame::{self, EntryKind, FRAME_HEADER_LEN, FrameHeader, PAYLO
 use crate::format::index::PayloadSummary;
 use crate::format::membership::CONFIG_LEN_MAX;
 use crate::format::position::LogPosition;
+use crate::ids::FileId;
 
 /// Bytes reserved after a segment's frames for the footer and one log start change.
 const RESERVED_TAIL_BYTES: u64 = 8 << 10;
@@ -102,6 +103,34 @@ impl RaftLog {
         now_ms: i64,
     ) -> Result<Appended> {
         self.append_draft(Draft::of(term, batch, now_ms))
+    }
+
+    /// Like [`RaftLog::append_batch`] for each batch, with one write to one segment. Appends all or none,
+    /// and returns the location of the last.
+    ///
+    /// # Errors
+    /// As [`RaftLog::append_batch`]; [`Error::Refused`] if there is no batch.
+    pub fn append_batches(
+        self: &Arc<Self>,
+        term: u64,
+        batches: &[Batch],
+        now_ms: i64,
+    ) -> Result<Appended> {
+        let state = &mut *self.state.lock();
+        let (mut tail, mut len) = (state.tail, 0);
+        let mut frames = Vec::with_capacity(batches.len());
+        for batch in batches {
+            self.check_append(state, EntryKind::Data, term, batch.bytes().len())?;
+            let (header, parts) = stamp(Draft::of(term, batch, now_ms), &tail);
+            (tail, len) = (
+                position_after(&header, tail.file, 0),
+                len + header.frame_len(),
+            );
+            frames.push((header, parts));
+        }
+        let segment = self.writable_file(state, len, EntryKind::Data)?;
+        self.space.appended_bytes.fetch_add(len, Ordering::Relaxed);
+        self.write(state, &segment, frames)
     }
 
     /// Appends an entry that consumes no offset.
@@ -196,9 +225,9 @@ impl RaftLog {
         self.check_append(state, draft.kind, draft.term, draft.payload_len)?;
         let len = frame::frame_len(draft.payload_len);
         let segment = self.file_for(state, draft.kind, &draft.body, len)?;
-        let (header, parts) = stamp(draft, &state.tail);
+        let frame = stamp(draft, &state.tail);
         self.space.appended_bytes.fetch_add(len, Ordering::Relaxed);
-        self.write(state, &segment, &header, parts)
+        self.write(state, &segment, vec![frame])
     }
 
     /// Checks that a local or replicated entry can be appended now.
@@ -242,20 +271,25 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Writes a frame after the last entry and updates the log state. `segment` must have enough
-    /// space.
+    /// Writes frames after the last entry and updates the log state. `segment` must have enough
+    /// space. Returns the location of the last frame.
     pub(super) fn write(
         self: &Arc<Self>,
         state: &mut LogState,
         segment: &Arc<Segment>,
-        header: &FrameHeader,
-        parts: Parts,
+        frames: Vec<(FrameHeader, Parts)>,
     ) -> Result<Appended> {
-        let (pos, len) = (segment.end(), header.frame_len());
-        let head = &parts.head[..parts.head_len];
-        let padding = [0u8; 8];
-        let pad = len as usize - head.len() - parts.body.len();
-        let bufs: [&[u8]; 3] = [head, &parts.body, &padding[..pad]];
+        let (mut pos, mut len) = (segment.end(), 0);
+        let mut bufs = Vec::with_capacity(3 * frames.len() + 1);
+        for (header, parts) in &frames {
+            let padding = header.frame_len() as usize - parts.head_len - parts.body.len();
+            bufs.extend([
+                &parts.head[..parts.head_len],
+                &parts.body,
+                &[0; 8][..padding],
+            ]);
+            len += header.frame_len();
+        }
         // Nothing has been written yet, so failing to open the segment does not poison the
         // directory.
         let handle = segment.handle(&self.shared)?;
@@ -268,6 +302,27 @@ impl RaftLog {
             // A partial write is fatal: it cannot be undone, and its position cannot be reused.
             written => self.shared.fatal(written)?,
         }
+        let mut last = None;
+        for (header, parts) in frames {
+            last = Some(self.track_frame(state, segment, pos, &header, parts));
+            pos += header.frame_len();
+        }
+        self.segments.grow(len);
+        self.space.record(CatchUpEvent::Stored);
+        self.enqueue(state);
+        last.ok_or_else(|| Error::Refused("there is no entry to append".into()))
+    }
+
+    /// Updates the log state for a frame that was written at `pos`.
+    fn track_frame(
+        &self,
+        state: &mut LogState,
+        segment: &Arc<Segment>,
+        pos: u64,
+        header: &FrameHeader,
+        parts: Parts,
+    ) -> Appended {
+        let (head, len) = (&parts.head[..parts.head_len], header.frame_len());
         // `head` contains either the batch header or none of the payload.
         let payload = match &head[FRAME_HEADER_LEN..] {
             [] => Payload::whole(&parts.body),
@@ -291,15 +346,7 @@ impl RaftLog {
         if is_copy && self.shared.has_bug(Bug::ForgetFollowersProducers) {
             effects.producer = None;
         }
-        let position = LogPosition {
-            file: segment.id,
-            pos: pos + len,
-            index: header.index,
-            term: header.term,
-            chain: header.chain,
-            next_offset: header.next_offset(),
-            time_ms: header.append_time_ms,
-        };
+        let position = position_after(header, segment.id, pos + len);
         self.track_entry(state, position, effects, is_copy);
         state.unsynced.pending_bytes += len;
         state.unsynced.pending.push_back(Pending {
@@ -313,14 +360,11 @@ impl RaftLog {
             head_len: parts.head_len,
             body: parts.body,
         });
-        self.segments.grow(len);
-        self.space.record(CatchUpEvent::Stored);
-        self.enqueue(state);
-        Ok(Appended {
+        Appended {
             index: header.index,
             base_offset: header.base_offset,
             bytes: len,
-        })
+        }
     }
 
     fn track_entry(
@@ -468,6 +512,19 @@ impl RaftLog {
         // The previous segment may have been closed after its last entry was committed.
         self.seal_due(state);
         Ok(segment)
+    }
+}
+
+/// The log position after a frame that ends at `pos`.
+pub(super) fn position_after(header: &FrameHeader, file: FileId, pos: u64) -> LogPosition {
+    LogPosition {
+        file,
+        pos,
+        index: header.index,
+        term: header.term,
+        chain: header.chain,
+        next_offset: header.next_offset(),
+        time_ms: header.append_time_ms,
     }
 }
 

@@ -1,11 +1,12 @@
 //! The work that logs queue for the background threads of their store.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
+use std::task::Waker;
 use std::time::Instant;
 
-use timberline_runtime::sync::{Condvar, Mutex};
+use timberline_runtime::sync::{Condvar, Mutex, MutexGuard};
 
 use crate::Ages;
 use crate::files::Background;
@@ -52,6 +53,10 @@ pub(crate) struct Queue {
     pub(crate) checkpoint_wanted: bool,
     /// Pending liveness probes for the flusher.
     pub(crate) probes: Vec<Probe>,
+    /// The number of flusher threads that have nothing to sync, and that will run `errands` next.
+    pub(crate) idle_flushers: usize,
+    /// See [`IdleFlusher`].
+    pub(crate) errands: Vec<Waker>,
     /// Whether the background threads must stop.
     pub(crate) stop: bool,
 }
@@ -92,6 +97,18 @@ impl Scheduler {
         self.wake.notify_one();
     }
 
+    /// Runs errands until none is left, and then ends the flusher thread's idle time. Returns whether
+    /// there is work for a group commit.
+    pub(crate) fn run_errands(&self, mut queue: MutexGuard<'_, Queue>) -> bool {
+        // A client's next request often arrives before the errand that acknowledged its last one has returned.
+        while !queue.errands.is_empty() {
+            let errands = std::mem::take(&mut queue.errands);
+            MutexGuard::unlocked(&mut queue, || errands.into_iter().for_each(Waker::wake));
+        }
+        queue.idle_flushers -= 1;
+        queue.has_work()
+    }
+
     pub(crate) fn want_cache_list(&self) {
         self.queue.lock().cache_list_due = Some(Instant::now());
         self.wake_maintenance.notify_one();
@@ -101,6 +118,29 @@ impl Scheduler {
     pub(crate) fn read_age(&self, segment: &Arc<Segment>) {
         self.queue.lock().ages.push_back(Arc::clone(segment));
         self.wake_maintenance.notify_one();
+    }
+}
+
+/// Runs work on a flusher thread that has nothing to sync. Work that appends then saves the switch
+/// to that thread (ADR 0086).
+#[derive(Debug)]
+pub struct IdleFlusher(pub(crate) Weak<Scheduler>);
+
+impl IdleFlusher {
+    /// Has the thread wake `errand`, which must be short and must not wait for a sync. Returns false if
+    /// no flusher is idle.
+    pub fn run(&self, errand: Waker) -> bool {
+        let Some(scheduler) = self.0.upgrade() else {
+            return false;
+        };
+        let mut queue = scheduler.queue.lock();
+        if queue.idle_flushers == 0 || queue.has_work() || !queue.probes.is_empty() {
+            return false;
+        }
+        queue.errands.push(errand);
+        drop(queue);
+        scheduler.wake.notify_one();
+        true
     }
 }
 

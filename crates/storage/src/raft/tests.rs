@@ -516,3 +516,25 @@ fn the_queues_of_a_past_burst_are_freed() {
     log.shrink_queues();
     assert_eq!(capacity(), 0);
 }
+
+#[test]
+fn batches_that_share_a_write_are_stored_as_if_appended_singly() {
+    let (disk, other_disk) = (FaultDisk::new(1), FaultDisk::new(2));
+    let (store, other) = (open(&disk).store, open(&other_disk).store);
+    let [shared, single] =
+        [&store, &other].map(|store| store.create_replica(spec(1), LogConfig::default()).unwrap());
+    let batches = [&["a"][..], &["b", "c"], &["defgh"]].map(|values| batch(values, 7, None));
+    let last = shared.append_batches(1, &batches, 9).unwrap();
+    let appended = batches
+        .each_ref()
+        .map(|batch| single.append_batch(1, batch, 9).unwrap());
+    assert_eq!(last, appended[2]);
+    assert_eq!(shared.state.lock().tail, single.state.lock().tail);
+    commit_all(&store, &shared);
+    commit_all(&other, &single);
+    drop((store, shared));
+    disk.power_loss();
+    let opened = open(&disk);
+    opened.logs[0].commit_to(last.index);
+    assert_eq!(values(&opened.logs[0], 0), values(&single, 0));
+}

@@ -145,9 +145,12 @@ impl Flusher {
             true => RELEASE_INTERVAL,
             false => CLOSING_MARK_DELAY,
         };
-        match wake.wait_for(&mut queue, timeout).timed_out() {
+        queue.idle_flushers += 1;
+        let has_timed_out = wake.wait_for(&mut queue, timeout).timed_out();
+        let has_work = store.scheduler().run_errands(queue);
+        match has_timed_out {
             true => Wakeup::Idle,
-            false if queue.has_work() => Wakeup::Work,
+            false if has_work => Wakeup::Work,
             false => Wakeup::Nothing,
         }
     }
@@ -234,10 +237,16 @@ impl Flusher {
             grouped.commit_ended(store, held_bytes, ended - started);
         }
         // No acknowledgement has been sent yet, so new writes indicate concurrent producers.
-        let is_busy = commit.records() >= BUSY_RECORDS_MIN
-            || !store.scheduler().queue.lock().dirty.is_empty();
+        let mut queue = store.scheduler().queue.lock();
+        let is_busy = commit.records() >= BUSY_RECORDS_MIN || !queue.dirty.is_empty();
+        // The listener may leave the acknowledgements to this thread.
+        queue.idle_flushers += 1;
+        drop(queue);
         store.finish_group_commit(commit);
         self.ended.notify_one();
+        store
+            .scheduler()
+            .run_errands(store.scheduler().queue.lock());
         if store.synced_group_commit() >= seq {
             store
                 .scheduler()

@@ -3,13 +3,16 @@
 //!
 //! Work is processed in arrival order, except that independent work overtakes [large
 //! writes](super::large).
+//!
+//! While the shard's thread sleeps, an idle flusher thread runs the iterations that have only a few
+//! small writes or completed syncs (ADR 0086).
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use timberline_proto::error::{ApiError, Reason};
-use timberline_runtime::sync::{Condvar, Mutex};
+use timberline_runtime::sync::{Condvar, Mutex, MutexGuard};
 use timberline_storage::{ReplicaId, wakeups};
 use tokio::sync::Notify;
 
@@ -38,6 +41,8 @@ pub(super) struct Inbox {
     filled: Condvar,
     /// Signaled when peer entries have been processed.
     emptied: Notify,
+    /// Offers the next iteration to an idle flusher. Returns whether one will run it.
+    pub(super) offer: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
 }
 
 #[derive(Default)]
@@ -51,6 +56,10 @@ struct Queue {
     /// Payload bytes of the peer messages that the shard last dequeued and may still be processing.
     taken_bytes: usize,
     sleeping: bool,
+    /// Whether a flusher will take the queued work, or else wake the shard's thread.
+    is_offered: bool,
+    /// When the shard's thread runs an iteration without work. `None` means at once.
+    deadline: Option<Instant>,
     stopped: bool,
 }
 
@@ -87,6 +96,34 @@ impl Queue {
 
     fn len(&self) -> usize {
         self.burst.work.len() + self.large.len()
+    }
+
+    /// Whether the next iteration is short, and waits for no other thread.
+    fn is_light(&self) -> bool {
+        let burst = &self.burst;
+        let is_light = |work: &Work| {
+            matches!(
+                work,
+                Work::Batch { .. }
+                    | Work::Messages { .. }
+                    | Work::Command { .. }
+                    | Work::EndTransaction { .. }
+            )
+        };
+        self.large.is_empty()
+            && burst.work.len() + burst.durable.len() < COMBINED_ITEMS_MAX
+            && burst.work.iter().all(is_light)
+            && burst.poisoned.is_none()
+            && !burst.stop
+    }
+
+    /// Swaps the work for the next iteration with `empty`, whose buffers are reused.
+    fn take(&mut self, empty: &mut Burst) {
+        debug_assert!(empty.is_empty());
+        self.release_portion();
+        std::mem::swap(&mut self.burst, empty);
+        self.taken_bytes = empty.peer_bytes();
+        self.peer_bytes -= self.taken_bytes;
     }
 }
 
@@ -191,7 +228,7 @@ impl Inbox {
             *known = index.max(*known);
         }
         if !state.burst.durable.is_empty() {
-            self.notify(state);
+            self.dispatch(state);
         }
     }
 
@@ -258,38 +295,86 @@ impl Inbox {
         self.state.lock().len()
     }
 
-    fn notify(&self, mut state: timberline_runtime::sync::MutexGuard<'_, Queue>) {
+    fn notify(&self, mut state: MutexGuard<'_, Queue>) {
         if std::mem::take(&mut state.sleeping) {
             drop(state);
             self.filled.notify_one();
         }
     }
 
-    /// Waits for work or until `deadline`, then swaps the pending work with `empty`, whose buffers
-    /// are reused.
-    pub(super) fn take(&self, empty: &mut Burst, deadline: Instant) {
-        debug_assert!(empty.is_empty());
+    /// Has an idle flusher, or else the shard's thread, process the queued work.
+    fn dispatch(&self, mut state: MutexGuard<'_, Queue>) {
+        let offer = self
+            .offer
+            .get()
+            .filter(|_| state.sleeping && state.is_light());
+        let Some(offer) = offer else {
+            return self.notify(state);
+        };
+        if state.burst.is_empty() || std::mem::replace(&mut state.is_offered, true) {
+            return;
+        }
+        drop(state);
+        if !offer() {
+            self.decline();
+        }
+    }
+
+    /// Leaves an offered iteration to the shard's thread.
+    pub(super) fn decline(&self) {
+        let mut state = self.state.lock();
+        state.is_offered = false;
+        self.notify(state);
+    }
+
+    /// Waits for work, or for the deadline of the last iteration.
+    pub(super) fn wait(&self) {
+        let mut state = self.state.lock();
+        while state.burst.is_empty()
+            && state.large.is_empty()
+            && let Some(deadline) = state.deadline.filter(|at| *at > Instant::now())
+        {
+            state.sleeping = true;
+            self.filled.wait_until(&mut state, deadline);
+        }
+        state.sleeping = false;
+    }
+
+    /// Begins an iteration on the shard's thread.
+    pub(super) fn take(&self, empty: &mut Burst) {
+        self.state.lock().take(empty);
+    }
+
+    /// Begins an offered iteration. Returns false if there is no work, or if it is no longer light.
+    pub(super) fn take_offered(&self, empty: &mut Burst) -> bool {
+        let mut state = self.state.lock();
+        state.is_offered = false;
+        if !state.is_light() {
+            self.notify(state);
+            return false;
+        }
+        if state.burst.is_empty() {
+            return false;
+        }
+        state.take(empty);
+        true
+    }
+
+    /// Ends an iteration. The next one begins at `deadline` at the latest.
+    pub(super) fn finish(&self, deadline: Instant) {
         let mut state = self.state.lock();
         if std::mem::take(&mut state.taken_bytes) > 0 {
             self.emptied.notify_waiters();
         }
-        while state.burst.is_empty() && state.large.is_empty() {
-            state.sleeping = true;
-            if self.filled.wait_until(&mut state, deadline).timed_out() {
-                break;
-            }
+        if state.deadline.replace(deadline) > Some(deadline) {
+            self.notify(state);
         }
-        state.sleeping = false;
-        state.release_portion();
-        std::mem::swap(&mut state.burst, empty);
-        state.taken_bytes = empty.peer_bytes();
-        state.peer_bytes -= state.taken_bytes;
     }
 }
 
 impl std::task::Wake for Inbox {
     fn wake(self: Arc<Self>) {
-        self.notify(self.state.lock());
+        self.dispatch(self.state.lock());
     }
 }
 

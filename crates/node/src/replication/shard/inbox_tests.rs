@@ -100,7 +100,8 @@ impl Filled {
     /// Returns the numbers of the items that the shard would process in its next iteration.
     fn take(&self) -> Vec<usize> {
         let mut burst = Burst::default();
-        self.inbox.take(&mut burst, Instant::now());
+        self.inbox.finish(Instant::now());
+        self.inbox.take(&mut burst);
         let number = |work: &Work| match work {
             Work::Messages { from, .. } | Work::Heartbeats { from, .. } | Work::PeerLost(from) => {
                 *from as usize

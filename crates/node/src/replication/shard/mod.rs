@@ -14,14 +14,14 @@ mod pause;
 mod rejection;
 mod run;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use timberline_consensus::{Change, Envelope, NodeId, Timing, View, shard_for_replica};
 use timberline_proto::error::ApiError;
 pub(crate) use timberline_replica::{LogGroup, TICK};
 use timberline_replica::{Settings, WriteOptions};
 use timberline_runtime::thread::JoinHandle;
-use timberline_storage::{Install, Listener, Marker, ReplicaId, SyncKind};
+use timberline_storage::{Install, Listener, Marker, ReplicaId, Store, SyncKind};
 use tokio::sync::oneshot;
 
 use crate::base::clock::Clock;
@@ -38,6 +38,7 @@ use crate::replication::throttle::Throttle;
 use context::ShardContext;
 use inbox::Inbox;
 pub(crate) use pause::{Gate, LogCut};
+use run::{Runner, Shard};
 
 /// A callback that receives the commit index of a state machine's log. Called on the shard; must
 /// not block.
@@ -176,6 +177,7 @@ pub(crate) enum Work {
 /// All shards of a broker.
 pub(crate) struct Shards {
     inboxes: Vec<Arc<Inbox>>,
+    runners: Vec<Weak<Runner>>,
     threads: timberline_runtime::sync::Mutex<Vec<JoinHandle<()>>>,
     metrics: Arc<Metrics>,
     pub(crate) throttle: Arc<Throttle>,
@@ -199,6 +201,7 @@ impl Shards {
         let throttle = Arc::new(Throttle::new(transfer_rate, metrics));
         let mut inboxes = Vec::with_capacity(count);
         let mut threads = Vec::with_capacity(count);
+        let mut runners = Vec::with_capacity(count);
         for number in 0..count {
             let inbox = Arc::new(Inbox::default());
             inboxes.push(Arc::clone(&inbox));
@@ -217,16 +220,30 @@ impl Shards {
                 leaderships: Vec::new(),
             };
             let settings = Settings::new(topology.me(), timing);
-            threads.push(lifecycle.spawn_thread(format!("shard-{number}"), move || {
-                run::Shard::new(settings, outside).run()
-            })?);
+            let runner = Arc::new(Runner::new(Shard::new(settings, outside)));
+            runners.push(Arc::downgrade(&runner));
+            threads.push(lifecycle.spawn_thread(format!("shard-{number}"), move || runner.run())?);
         }
         Ok(Arc::new(Shards {
             inboxes,
+            runners,
             throttle,
             threads: timberline_runtime::sync::Mutex::new(threads),
             metrics: Arc::clone(metrics),
         }))
+    }
+
+    /// Lets the store's flusher threads run short iterations.
+    pub(crate) fn use_flusher(&self, store: &Store) {
+        for (inbox, runner) in self.inboxes.iter().zip(&self.runners) {
+            let (flusher, runner) = (store.idle_flusher(), runner.clone());
+            let offer = move || {
+                runner
+                    .upgrade()
+                    .is_some_and(|runner| flusher.run(runner.into()))
+            };
+            inbox.offer.get_or_init(|| Box::new(offer));
+        }
     }
 
     fn inbox(&self, replica: ReplicaId) -> &Arc<Inbox> {
@@ -389,6 +406,14 @@ pub(crate) fn shard_count(configured: usize) -> usize {
 }
 
 impl Work {
+    /// The replica that a batch is for.
+    fn written_replica(&self) -> Option<ReplicaId> {
+        match self {
+            Work::Batch { ticket, .. } => Some(ticket.partition().replica),
+            _ => None,
+        }
+    }
+
     /// Whether the work is internal. Such work is inherently bounded and never rejected by a full
     /// inbox.
     fn is_internal(&self) -> bool {

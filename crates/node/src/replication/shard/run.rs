@@ -1,15 +1,18 @@
 //! A shard's event loop.
 
 use std::collections::BTreeMap;
+use std::iter;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use timberline_replica::{Now, Rejection, Replicas, Settings, TICK};
+use timberline_replica::{Now, Rejection, Replicas, Settings, TICK, Write};
+use timberline_runtime::sync::Mutex;
 use timberline_storage::free_memory::{self, RELEASE_INTERVAL};
 use timberline_storage::{ReplicaId, wakeups};
 
 use super::context::{Hosted, ShardContext, Waiter};
-use super::inbox::Burst;
+use super::inbox::{Burst, Inbox};
 use super::pause::{LogCut, Pause};
 use super::rejection::rejection_error;
 use super::{Reply, Work};
@@ -17,7 +20,57 @@ use super::{Reply, Work};
 /// Work buffers larger than this are not reused by later iterations of the shard loop.
 const REUSED_BURST_MAX: usize = 4096;
 
+/// A shard, for the thread that runs its next iteration.
+pub(super) struct Runner {
+    inbox: Arc<Inbox>,
+    /// `None` after the last iteration, and after one has panicked.
+    shard: Mutex<Option<Box<Shard>>>,
+}
+
+impl Runner {
+    pub(super) fn new(shard: Shard) -> Runner {
+        Runner {
+            inbox: Arc::clone(&shard.context.inbox),
+            shard: Mutex::new(Some(Box::new(shard))),
+        }
+    }
+
+    /// The main loop of the shard's thread.
+    pub(super) fn run(&self) {
+        loop {
+            free_memory::release_if_due();
+            self.inbox.wait();
+            let mut slot = self.shard.lock();
+            let Some(mut shard) = slot.take() else {
+                panic!("an iteration on a flusher thread has panicked");
+            };
+            self.inbox.take(&mut shard.burst);
+            if shard.iterate().is_break() {
+                return;
+            }
+            *slot = Some(shard);
+        }
+    }
+}
+
+/// Runs an iteration that was offered to a flusher thread.
+impl std::task::Wake for Runner {
+    fn wake(self: Arc<Self>) {
+        let mut slot = self.shard.try_lock();
+        let Some((mut shard, slot)) = (slot.as_mut()).and_then(|slot| Some((slot.take()?, slot)))
+        else {
+            return self.inbox.decline();
+        };
+        if self.inbox.take_offered(&mut shard.burst) {
+            // Light work does not stop the shard.
+            let _ = shard.iterate();
+        }
+        **slot = Some(shard);
+    }
+}
+
 pub(super) struct Shard {
+    burst: Burst,
     replicas: Replicas<ShardContext>,
     context: ShardContext,
     /// When each broker last sent a Raft message to this shard.
@@ -36,6 +89,7 @@ impl Shard {
             ms: context.clock.now_ms(),
         };
         Shard {
+            burst: Burst::default(),
             last_messages: BTreeMap::new(),
             quiescence_expiry: TICK * settings.timing.quiescence_expiry_ticks as u32,
             replicas: Replicas::new(settings, now),
@@ -44,64 +98,72 @@ impl Shard {
         }
     }
 
-    pub(super) fn run(mut self) {
-        let mut burst = Burst::default();
-        loop {
-            let inbox = Arc::clone(&self.context.inbox);
-            free_memory::release_if_due();
-            let tick = self.replicas.next_tick();
-            inbox.take(
-                &mut burst,
-                tick.unwrap_or_else(|| Instant::now() + RELEASE_INTERVAL),
-            );
-            let at = Instant::now();
-            self.replicas.begin(Now {
-                began: burst.first_arrival.take().unwrap_or(at),
-                at,
-                ms: self.context.clock.now_ms(),
-            });
-            for (replica, _) in burst.durable.drain() {
-                self.replicas.touch(replica);
+    /// Processes the work in `burst`.
+    fn iterate(&mut self) -> ControlFlow<()> {
+        let mut burst = std::mem::take(&mut self.burst);
+        let at = Instant::now();
+        self.replicas.begin(Now {
+            began: burst.first_arrival.take().unwrap_or(at),
+            at,
+            ms: self.context.clock.now_ms(),
+        });
+        for (replica, _) in burst.durable.drain() {
+            self.replicas.touch(replica);
+        }
+        for (broker, received) in std::mem::take(&mut burst.alive) {
+            // A broker that shares no group sends heartbeats rarely. Each one would time out and
+            // cause a search of all replicas.
+            let last = self.last_messages.get(&broker);
+            if last.is_none_or(|last| at - *last > self.quiescence_expiry) {
+                continue;
             }
-            for (broker, received) in std::mem::take(&mut burst.alive) {
-                // A broker that shares no group sends heartbeats rarely. Each one would time out and
-                // cause a search of all replicas.
-                let last = self.last_messages.get(&broker);
-                if last.is_none_or(|last| at - *last > self.quiescence_expiry) {
-                    continue;
-                }
-                for (heartbeats, at) in received {
-                    let alive: Vec<usize> = heartbeats.alive().collect();
-                    self.replicas
-                        .receive_shard_heartbeats(broker, heartbeats.shards(), alive, at);
-                }
-            }
-            // The flusher starts after the last append, so that one sync covers them all.
-            wakeups::combine(|| self.process(&mut burst.work, at));
-            burst.heartbeats = 0;
-            burst.has_capacity = false;
-            if let Some(cause) = burst.poisoned.take() {
-                self.replicas.step_down(&cause, &mut self.context);
-            }
-            self.send();
-            self.context.wakes.wake();
-            if let Some(pause) = self.pause.take() {
-                pause.wait(self.cuts());
-            }
-            if burst.stop {
+            for (heartbeats, at) in received {
+                let alive: Vec<usize> = heartbeats.alive().collect();
                 self.replicas
-                    .reject_all(|| Rejection::Stopping, &mut self.context);
-                self.context.wakes.wake();
-                return;
-            }
-            if burst.work.capacity() > REUSED_BURST_MAX {
-                burst.work = Vec::new();
+                    .receive_shard_heartbeats(broker, heartbeats.shards(), alive, at);
             }
         }
+        // The flusher starts after the last append, so that one sync covers them all.
+        wakeups::combine(|| self.process(&mut burst.work, at));
+        burst.heartbeats = 0;
+        burst.has_capacity = false;
+        if let Some(cause) = burst.poisoned.take() {
+            self.replicas.step_down(&cause, &mut self.context);
+        }
+        self.send();
+        self.context.wakes.wake();
+        if let Some(pause) = self.pause.take() {
+            pause.wait(self.cuts());
+        }
+        if burst.stop {
+            self.replicas
+                .reject_all(|| Rejection::Stopping, &mut self.context);
+            self.context.wakes.wake();
+            return ControlFlow::Break(());
+        }
+        if burst.work.capacity() > REUSED_BURST_MAX {
+            burst.work = Vec::new();
+        }
+        self.burst = burst;
+        let tick = self.replicas.next_tick();
+        (self.context.inbox).finish(tick.unwrap_or_else(|| at + RELEASE_INTERVAL));
+        ControlFlow::Continue(())
     }
 
     fn process(&mut self, work: &mut Vec<Work>, now: Instant) {
-        for work in work.drain(..) {
+        // A partition's batches become neighbors. They keep their order, and overtake no other work.
+        for batches in work.split_mut(|work| work.written_replica().is_none()) {
+            batches.sort_by_cached_key(Work::written_replica);
+        }
+        let mut work = work.drain(..).peekable();
+        while let Some(first) = work.next() {
+            if let Some(replica) = first.written_replica() {
+                let rest =
+                    iter::from_fn(|| work.next_if(|next| next.written_replica() == Some(replica)));
+                self.write(replica, iter::once(first).chain(rest));
+                continue;
+            }
+            let work = first;
             if let Work::Messages { from, .. } | Work::Heartbeats { from, .. } = &work {
                 self.last_messages.insert(*from, now);
             }
@@ -167,23 +229,39 @@ impl Shard {
         }
     }
 
-    fn perform(&mut self, work: Work) {
-        let (replicas, context) = (&mut self.replicas, &mut self.context);
-        match work {
+    /// Writes one partition's batches.
+    fn write(&mut self, replica: ReplicaId, batches: impl Iterator<Item = Work>) {
+        let mut writes = batches.filter_map(|work| match work {
             Work::Batch {
                 batch,
                 rules,
                 mut ticket,
             } => {
                 ticket.trace_mut().taken();
-                let replica = ticket.partition().replica;
-                let waiter = Waiter::Ticket(ticket);
-                let written = replicas.write(replica, batch, rules, waiter, context);
-                if let Err(Waiter::Ticket(ticket)) = written {
-                    let topic = ticket.partition().topic;
-                    let error = timberline_state::metadata::plan::unknown_topic(topic);
-                    ticket.complete(Err(Box::new(error)), &context.metrics, &mut context.wakes);
-                }
+                Some(Write {
+                    batch,
+                    options: rules,
+                    waiter: Waiter::Ticket(ticket),
+                })
+            }
+            _ => None,
+        });
+        let context = &mut self.context;
+        self.replicas.write_all(replica, &mut writes, context);
+        for unhosted in writes {
+            if let Waiter::Ticket(ticket) = unhosted.waiter {
+                let error =
+                    timberline_state::metadata::plan::unknown_topic(ticket.partition().topic);
+                ticket.complete(Err(Box::new(error)), &context.metrics, &mut context.wakes);
+            }
+        }
+    }
+
+    fn perform(&mut self, work: Work) {
+        let (replicas, context) = (&mut self.replicas, &mut self.context);
+        match work {
+            Work::Batch { ref ticket, .. } => {
+                self.write(ticket.partition().replica, iter::once(work))
             }
             Work::Command {
                 replica,
