@@ -37,10 +37,14 @@ pub(crate) struct CacheState {
 }
 
 impl RaftLog {
+    pub(crate) fn caches_writes(&self) -> bool {
+        self.cache.lock().caching == Caching::On
+    }
+
     /// The last index, if the log may acknowledge entries from the page cache now. Recovery finds the entries
     /// up to it after a crash of the process.
     pub fn cached_index(&self) -> Option<u64> {
-        if self.cache.lock().caching != Caching::On {
+        if !self.caches_writes() {
             return None;
         }
         let shared = &self.shared;
@@ -52,6 +56,9 @@ impl RaftLog {
             .is_some_and(|last| last.is_recorded());
         let is_disk_behind =
             shared.held_bytes.load(Ordering::Relaxed) > shared.options.cached_bytes_max;
+        if is_disk_behind {
+            self.scheduler.has_withheld.store(true, Ordering::Relaxed);
+        }
         (is_recorded && !is_disk_behind && shared.poisoned().is_none()).then(|| self.last_index())
     }
 

@@ -1,7 +1,7 @@
 //! The work that logs queue for the background threads of their store.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::time::Instant;
@@ -77,6 +77,8 @@ pub(crate) struct Scheduler {
     /// Wakes the maintenance thread.
     pub(crate) wake_maintenance: Condvar,
     pub(crate) compactors: Compactors,
+    /// Whether a log that caches writes may have withheld an acknowledgement because the disk is behind.
+    pub(crate) has_withheld: AtomicBool,
 }
 
 impl Scheduler {

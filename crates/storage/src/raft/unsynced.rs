@@ -220,6 +220,11 @@ impl Unsynced {
                 builder.grouped_sync(segment.id, first.pos, upto);
                 contribution.grouped.push((segment.clone(), upto));
                 PendingSyncKind::GroupCommit(budget.seq)
+            } else if budget.grouped_left == 0 && log.caches_writes() {
+                // Others already wait for grouped syncs. Producers do not wait for this log, so it gathers
+                // enough for one too.
+                contribution.more = true;
+                return;
             } else if fits {
                 for frame in self.pending.iter().take(count) {
                     contribution.records += frame.records;

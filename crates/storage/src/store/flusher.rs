@@ -222,7 +222,7 @@ impl Flusher {
         let (store, budget) = (&self.store, &self.store.shared().budget);
         let (started, held_bytes) = (Instant::now(), store.held_bytes());
         let (seq, written_bytes, logs) = (commit.seq(), commit.size_bytes(), commit.logs());
-        let mode = commit.mode;
+        let (mode, cached_logs) = (commit.mode, commit.cached_logs());
         let result = budget.sync(written_bytes, || match &mut grouped {
             Some(grouped) => grouped.run(store, &commit),
             None => store.run_group_commit(&commit).map(|()| started.elapsed()),
@@ -262,6 +262,7 @@ impl Flusher {
             frame_bytes,
             written_bytes,
             logs,
+            cached_logs,
         };
         if mode != JournalMode::Compatible {
             self.policy.lock().observe(sample, budget.latency().0);

@@ -150,6 +150,12 @@ impl GroupCommit {
             .count() as u64
     }
 
+    /// How many of those logs cache writes.
+    pub(crate) fn cached_logs(&self) -> u64 {
+        let is_cached = |part: &&CommitContribution| part.bytes > 0 && part.log.caches_writes();
+        self.contributions.iter().filter(is_cached).count() as u64
+    }
+
     /// The number of records that this commit makes durable, excluding directly synced ones.
     pub(crate) fn records(&self) -> usize {
         self.contributions
@@ -510,7 +516,23 @@ impl Store {
         }
         let updates: Vec<_> = updates.into_iter().collect();
         shared.report_durable(&updates);
+        self.report_withheld();
         updates
+    }
+
+    /// Once the disk has caught up far enough, reports the waiting logs that cache writes, so that they
+    /// acknowledge. Otherwise their producers would pause until the disk has nothing left to write.
+    fn report_withheld(&self) {
+        let (shared, scheduler) = (self.shared(), self.scheduler());
+        if self.held_bytes() > shared.options.cached_bytes_max
+            || !scheduler.has_withheld.swap(false, Ordering::Relaxed)
+        {
+            return;
+        }
+        let waiting = scheduler.queue.lock().dirty.clone();
+        let cached = waiting.iter().filter(|log| log.caches_writes());
+        let updates = cached.map(|log| (log.spec().replica, log.durable_index()));
+        shared.report_durable(&updates.collect::<Vec<_>>());
     }
 
     fn mark_durable(commit: &GroupCommit, updates: &mut BTreeMap<ReplicaId, u64>) {

@@ -196,3 +196,32 @@ fn unreadable_cached_entries_end_the_log_and_make_its_tail_uncertain() {
         disk.kill();
     }
 }
+
+#[test]
+fn a_cached_log_gathers_its_writes_while_others_wait_for_grouped_syncs() {
+    let disk = FaultDisk::new(1);
+    let store = open(&disk).store;
+    let logs =
+        Vec::from_iter((1..=34).map(|id| store.create_replica(spec(id), config(id < 34)).unwrap()));
+    logs.iter().for_each(|log| _ = append(log, 10));
+    run_pending_work(&store);
+    store.update_cache_list();
+    store.set_grouped_syncs(true).unwrap();
+
+    let (busy, [cached, synced]) = logs.split_last_chunk().unwrap();
+    busy.iter().for_each(|log| _ = append(log, 16 << 10));
+    let (gathered, copied) = (append(cached, 10), append(synced, 10));
+    let commit = store.begin_group_commit(false).group_commit.unwrap();
+    store.run_group_commit(&commit).unwrap();
+    store.finish_group_commit(commit);
+    assert_eq!(
+        (cached.durable_index(), synced.durable_index()),
+        (gathered - 1, copied)
+    );
+    run_pending_work(&store);
+    assert_eq!(
+        cached.durable_index(),
+        gathered,
+        "it does not wait for an idle disk"
+    );
+}

@@ -2,7 +2,8 @@
 //!
 //! The journal has the lowest latency, so it is used until it is saturated. Grouped syncs are then
 //! tried, and kept while they carry more bytes than the journal did. Each comparison with the same
-//! result doubles the time until the next one.
+//! result doubles the time until the next one. Logs that cache writes need no comparison, because their
+//! producers wait for no sync.
 
 use std::time::{Duration, Instant};
 
@@ -24,6 +25,9 @@ const BYTES_PER_LOG_MIN: u64 = 8 << 10;
 /// The throughput, relative to the journal's, that grouped syncs must first reach and then keep.
 const GAIN_TO_START: f64 = 1.1;
 const GAIN_TO_CONTINUE: f64 = 0.95;
+/// A load is cached if this share of the written logs is. It keeps grouped syncs down to `CACHED_RATE_MIN` of the journal's throughput.
+const CACHED_SHARE: f64 = 0.9;
+const CACHED_RATE_MIN: f64 = 0.5;
 /// The time between two comparisons.
 const HOLD_MIN: Duration = Duration::from_secs(15);
 const HOLD_MAX: Duration = Duration::from_mins(2);
@@ -38,6 +42,8 @@ pub(super) struct Sample {
     /// What this one wrote, and for how many logs.
     pub(super) written_bytes: u64,
     pub(super) logs: u64,
+    /// How many of those logs cache writes.
+    pub(super) cached_logs: u64,
 }
 
 #[derive(Debug, Default)]
@@ -49,9 +55,14 @@ struct Period {
     frame_bytes: u64,
     written_bytes: u64,
     logs: u64,
+    cached_logs: u64,
 }
 
 impl Period {
+    fn is_cached(&self) -> bool {
+        self.logs > 0 && self.cached_logs as f64 >= self.logs as f64 * CACHED_SHARE
+    }
+
     fn rate(&self) -> f64 {
         self.frame_bytes as f64 / self.elapsed.as_secs_f64()
     }
@@ -75,6 +86,10 @@ enum State {
         journal_rate: f64,
     },
     Grouped {
+        journal_rate: f64,
+    },
+    /// Grouped syncs without a comparison.
+    Cached {
         journal_rate: f64,
     },
 }
@@ -101,7 +116,10 @@ impl Policy {
     }
 
     pub(super) fn prefers_grouped_syncs(&self) -> bool {
-        matches!(self.state, State::Trial { .. } | State::Grouped { .. })
+        matches!(
+            self.state,
+            State::Trial { .. } | State::Grouped { .. } | State::Cached { .. }
+        )
     }
 
     pub(super) fn observe(&mut self, sample: Sample, fastest: Duration) {
@@ -125,6 +143,7 @@ impl Policy {
         period.frame_bytes += sample.frame_bytes;
         period.written_bytes += sample.written_bytes;
         period.logs += sample.logs;
+        period.cached_logs += sample.cached_logs;
         self.last_end = now;
         if period.elapsed >= length && period.commits >= COMMITS_MIN {
             let period = std::mem::take(period);
@@ -136,6 +155,15 @@ impl Policy {
         match self.state {
             State::Unsaturated | State::Saturated { .. } if !period.is_saturated() => {
                 State::Unsaturated
+            }
+            State::Unsaturated | State::Saturated { .. } if period.is_cached() => State::Cached {
+                journal_rate: period.rate(),
+            },
+            State::Cached { journal_rate } => {
+                match period.is_cached() && period.rate() >= CACHED_RATE_MIN * journal_rate {
+                    true => self.state,
+                    false => State::Unsaturated,
+                }
             }
             State::Unsaturated => State::Saturated { rate: None },
             State::Saturated { rate } => {
@@ -199,6 +227,7 @@ mod tests {
                     frame_bytes: 720 << 10,
                     written_bytes: 720 << 10,
                     logs,
+                    cached_logs: 0,
                 },
                 MS,
             );
@@ -225,6 +254,25 @@ mod tests {
                 run(&mut Policy::new(Instant::now()), 60, logs, times, pause_ms),
                 (0, 0)
             );
+        }
+    }
+
+    #[test]
+    fn a_cached_load_keeps_grouped_syncs_while_it_is_heavy() {
+        let mut policy = Policy::new(Instant::now());
+        for (bytes, is_grouping) in [(4 << 20, true), (3 << 20, true), (64 << 10, false)] {
+            for _ in 0..100 {
+                let sample = Sample {
+                    started: policy.last_end,
+                    ended: policy.last_end + 30 * MS,
+                    frame_bytes: bytes,
+                    written_bytes: bytes,
+                    logs: 30,
+                    cached_logs: 30,
+                };
+                policy.observe(sample, MS);
+            }
+            assert_eq!(policy.prefers_grouped_syncs(), is_grouping, "{bytes}");
         }
     }
 
