@@ -2,7 +2,8 @@
 //!
 //! While records are being synced, background work has one small request at the device at a time, in
 //! order of arrival, and pauses in proportion to the delay of group commits. It therefore gets the
-//! bandwidth that is left, without knowing the speed of the disk.
+//! bandwidth that is left, without knowing the speed of the disk. Consumers that replay old records do
+//! not queue, but pause for the same reason.
 //!
 //! Invariants:
 //! - Background work always progresses. It may bypass the queue with half as many bytes as are
@@ -34,6 +35,13 @@ const KERNEL_READ_AHEAD_BYTES: u64 = 8 << 20;
 /// Shorter pauses are added up, because a thread cannot sleep that precisely.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// Replays read this multiple of the synced bytes without a pause, so that consumers can catch up.
+const REPLAY_CREDIT_FACTOR: u64 = 4;
+const REPLAY_CREDIT_MAX: u64 = 64 << 20;
+/// A replay pauses at most this many times as long as it has read.
+const REPLAY_PAUSE_FACTOR_MAX: u32 = 3;
+/// Replays do not yield to syncs that are further apart than this.
+const REPLAY_IDLE_AFTER: Duration = Duration::from_millis(20);
 /// Work that nothing waits for leaves this many sync intervals, or milliseconds, between its requests.
 const DEFERRED_INTERVALS: u32 = 5;
 
@@ -66,6 +74,9 @@ struct Foreground {
     synced_at: Option<Instant>,
     /// The bytes that may bypass the queue.
     credit: u64,
+    /// The bytes that replays may read without a pause, and the end of their current pause.
+    replay_credit: u64,
+    replay_at: Option<Instant>,
     /// The fastest group commit, and by how much recent ones have exceeded twice its duration.
     fastest: Option<Duration>,
     delay: Duration,
@@ -117,7 +128,32 @@ impl IoBudget {
         foreground.running -= 1;
         foreground.synced_at = Some(Instant::now());
         foreground.credit = (foreground.credit + bytes / 2).min(self.credit_max);
+        foreground.replay_credit =
+            (foreground.replay_credit + REPLAY_CREDIT_FACTOR * bytes).min(REPLAY_CREDIT_MAX);
         result
+    }
+
+    /// Waits until consumers may read old records again. Blocking.
+    pub(crate) fn await_replay(&self) {
+        let until = self.foreground.lock().replay_at;
+        if let Some(pause) = until.and_then(|at| at.checked_duration_since(Instant::now())) {
+            sleep(pause);
+        }
+    }
+
+    /// Makes replays pause after one has read `bytes`, if that has delayed group commits.
+    pub(crate) fn replayed(&self, bytes: u64, took: Duration) {
+        let is_idle = self.is_idle_for(took + REPLAY_IDLE_AFTER);
+        let mut foreground = self.foreground.lock();
+        if let Some(left) = foreground.replay_credit.checked_sub(bytes) {
+            foreground.replay_credit = left;
+        } else if !is_idle {
+            let (now, requests) = (Instant::now(), (bytes / REQUEST_BYTES) as u32);
+            let pause =
+                (PAUSE_FACTOR * requests * foreground.delay).min(REPLAY_PAUSE_FACTOR_MAX * took);
+            let from = foreground.replay_at.map_or(now, |at| at.max(now));
+            foreground.replay_at = Some((from + pause).min(now + PAUSE_MAX));
+        }
     }
 
     /// Records how long a group commit took to write and sync.
@@ -137,11 +173,13 @@ impl IoBudget {
     }
 
     pub(crate) fn is_idle(&self) -> bool {
+        self.is_idle_for(IDLE_AFTER)
+    }
+
+    /// Whether no sync that acknowledgements wait for has run within the last `time`.
+    pub(crate) fn is_idle_for(&self, time: Duration) -> bool {
         let foreground = self.foreground.lock();
-        foreground.running == 0
-            && foreground
-                .synced_at
-                .is_none_or(|at| at.elapsed() >= IDLE_AFTER)
+        foreground.running == 0 && foreground.synced_at.is_none_or(|at| at.elapsed() >= time)
     }
 
     /// Sends written bytes to the device, so that a later sync does not write them all at once.
@@ -266,6 +304,29 @@ mod tests {
         for (took_ms, expected_ms) in [(10, 0), (15, 0), (51, 30), (10, 0)] {
             (0..20).for_each(|_| budget.observe(Duration::from_millis(took_ms)));
             assert_eq!(budget.foreground.lock().delay.as_millis(), expected_ms);
+        }
+    }
+
+    #[test]
+    fn a_replay_pauses_only_if_it_delays_syncs_and_outruns_the_producers() {
+        const MIB: u64 = 1 << 20;
+        for (is_syncing, delay_ms, synced, pauses) in [
+            (true, 50, 0, true),
+            (false, 50, 0, false),
+            (true, 0, 0, false),
+            (true, 50, MIB, false),
+        ] {
+            let budget = IoBudget::new(0, Duration::ZERO);
+            budget.sync(synced, || ());
+            let mut foreground = budget.foreground.lock();
+            (foreground.running, foreground.synced_at) = (is_syncing.into(), None);
+            foreground.delay = Duration::from_millis(delay_ms);
+            drop(foreground);
+            budget.replayed(4 * MIB, Duration::from_secs(1));
+            let now = Instant::now();
+            let until = budget.foreground.lock().replay_at.unwrap_or(now);
+            assert_eq!(until > now, pauses);
+            assert!(until <= now + PAUSE_MAX);
         }
     }
 

@@ -93,7 +93,7 @@ pub use crate::records::read::{Cursor, ReadOutcome};
 pub use crate::records::{OffsetBounds, Records};
 pub use crate::repair::{Gap, check_file, repair_gap};
 pub use crate::segments::SegmentList;
-pub use crate::segments::verify::ColdRead;
+pub use crate::segments::verify::{ColdRead, ReadPriority};
 pub use crate::snapshot::install::{Install, Missing};
 pub use crate::snapshot::send::{SNAPSHOT_READ_MAX, Snapshot};
 pub use crate::store::checkpoint::{Checkpoint, CheckpointSync};

@@ -11,6 +11,7 @@
 use std::time::{Duration, Instant};
 
 use timberline_consensus::{Envelope, NodeId, Output};
+use timberline_storage::ReadPriority;
 
 use super::Replica;
 use crate::host::{CatchUp, Host, Permit};
@@ -110,7 +111,11 @@ impl<O: Host> Replica<O> {
             Some(_) => return self.group.probe_log_end(node),
         };
         for (node, cold) in output.cold_reads.drain(..) {
-            host.read_cold(self.id(), node, cold.in_background(is_background));
+            let priority = match is_background {
+                true => ReadPriority::Background,
+                false => ReadPriority::Urgent,
+            };
+            host.read_cold(self.id(), node, cold.with_priority(priority));
         }
         envelope
     }

@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Instant;
 
 use crate::disk::DiskFile;
 use crate::error::{Error, FrameFault, Result};
@@ -23,7 +24,18 @@ pub struct ColdRead {
     task: ColdTask,
     /// The segment's count of verifications when the read was found to be necessary.
     verifications: u64,
-    is_background: bool,
+    priority: ReadPriority,
+}
+
+/// How a cold read yields to the syncs that acknowledgements wait for. See [`crate::IoBudget`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadPriority {
+    /// It does not.
+    Urgent,
+    /// It pauses while it delays them.
+    Replay,
+    /// It also waits in the queue of background work.
+    Background,
 }
 
 #[derive(Debug)]
@@ -34,13 +46,10 @@ pub(crate) enum ColdTask {
 }
 
 impl ColdRead {
-    /// Sets whether the read keeps to the [`crate::IoBudget`].
+    /// Sets the priority, which is [`ReadPriority::Urgent`] at first.
     #[must_use]
-    pub fn in_background(self, is_background: bool) -> ColdRead {
-        ColdRead {
-            is_background,
-            ..self
-        }
+    pub fn with_priority(self, priority: ReadPriority) -> ColdRead {
+        ColdRead { priority, ..self }
     }
 
     /// Verifies the range, after which the caller retries the read. Blocking.
@@ -48,16 +57,29 @@ impl ColdRead {
     /// # Errors
     /// I/O errors. Damage is reported by the next read instead.
     pub fn run(self) -> Result<()> {
-        if self.is_background {
-            let budget = Arc::clone(&self.segments.shared.budget);
-            return budget.run(|| self.in_background(false).run());
+        let budget = Arc::clone(&self.segments.shared.budget);
+        match self.priority {
+            ReadPriority::Urgent => {}
+            ReadPriority::Replay => budget.await_replay(),
+            ReadPriority::Background => {
+                return budget.run(|| self.with_priority(ReadPriority::Urgent).run());
+            }
         }
         let done = match self.task {
             ColdTask::LoadIndex => self.segments.load_index(&self.segment).map(|_| ()),
             ColdTask::RebuildIndex => self.segments.rebuild_index(&self.segment).map(|_| ()),
             ColdTask::Verify { pos } => {
                 match self.segment.verified.claim(pos, self.verifications) {
-                    Some(_claim) => self.segments.verify(&self.segment, pos),
+                    Some(_claim) => {
+                        let started = Instant::now();
+                        let verified = self.segments.verify(&self.segment, pos);
+                        if self.priority == ReadPriority::Replay {
+                            let bytes =
+                                self.segment.end().saturating_sub(pos).min(WINDOW_BYTES_MAX);
+                            budget.replayed(bytes, started.elapsed());
+                        }
+                        verified
+                    }
                     None => Ok(()),
                 }
             }
@@ -81,7 +103,7 @@ impl SegmentList {
         ColdRead {
             segments: self.clone(),
             verifications: segment.verified.count(),
-            is_background: false,
+            priority: ReadPriority::Urgent,
             segment,
             task,
         }
@@ -100,7 +122,7 @@ impl SegmentList {
         let read = move || {
             // The reader may have verified the range meanwhile. It also reports any error.
             if requested.readable_until(next) <= next {
-                let _ = cold.run();
+                let _ = cold.with_priority(ReadPriority::Replay).run();
             }
             requested.verified.end_request(next);
         };
@@ -288,8 +310,8 @@ impl SegmentList {
             return Ok(FIRST_FRAME);
         };
         let handle = segment.read_handle(&self.shared)?;
-        let mut scan = segment.scan(&*handle.file, segment.end(), false);
-        let confirmed = scan
+        let confirmed = (segment.scan(&*handle.file, segment.end(), false))
+            .ahead_until(entry.pos)
             .header(entry.pos)?
             .is_ok_and(|h| entry.confirmed_by(&h));
         Ok(if confirmed { entry.pos } else { FIRST_FRAME })

@@ -3,7 +3,7 @@
 //!
 //! Throttling is spread over short pauses within the next step, because a step uses milliseconds of
 //! CPU time and would delay produce requests. A pass without a backlog runs at half the rate
-//! ([`Backlog`]).
+//! ([`Backlog`]). While nothing is written to the store, it runs at full speed.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -21,6 +21,8 @@ use crate::store::Store;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Backoff after a failed pass.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// The rate limit does not apply to a step if nothing was synced during it, nor for this long.
+const QUIET_AFTER: Duration = Duration::from_millis(100);
 /// Minimum work between pauses. Much shorter slices increased the latency of other threads in a
 /// virtual machine.
 const SLICE: Duration = Duration::from_micros(500);
@@ -106,7 +108,14 @@ impl Compactors {
             let mut schedule = self.schedule.lock();
             backlog.has_waiters = withholds || alone_at != Some(schedule.notifications);
             let bytes_per_second = backlog.rate(log.shared.options.compaction_bytes_per_second);
-            let cost = Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64);
+            let cost = match log
+                .shared
+                .budget
+                .is_idle_for(started.elapsed().max(QUIET_AFTER))
+            {
+                true => Duration::ZERO,
+                false => Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64),
+            };
             let until = schedule.record_step(started, cost);
             while !schedule.stop && Instant::now() < until {
                 self.wake.wait_until(&mut schedule, until);

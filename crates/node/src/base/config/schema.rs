@@ -385,7 +385,7 @@ sections! {
         /// Memory for keys, shared by all compaction threads. Each key takes 25 bytes. Keys that do
         /// not fit require additional passes.
         memory: ByteSize = ByteSize(128 * MIB), ByteSize(KIB) => ByteSize(64 * GIB);
-        /// Maximum bytes per second that compaction reads and writes in total.
+        /// Maximum bytes per second that compaction reads and writes while clients write.
         rate: ByteSize = ByteSize(64 * MIB), ByteSize(MIB) => ByteSize(TIB);
         /// Number of partitions compacted concurrently.
         threads: usize = 1, 1 => 64;

@@ -17,7 +17,8 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_record::BatchHeader;
 use timberline_state::access::AclIndex;
 use timberline_storage::{
-    AbortedOutcome, AbortedTransaction, Cursor, OffsetBounds, ReadOutcome, remove_aborted,
+    AbortedOutcome, AbortedTransaction, Cursor, OffsetBounds, ReadOutcome, ReadPriority,
+    remove_aborted,
 };
 use timberline_tier::History;
 use tokio::sync::oneshot;
@@ -372,6 +373,10 @@ impl Reader {
             ReadOutcome::Batches(batches) => batches,
             ReadOutcome::Cold(read) => {
                 self.cursor = cursor;
+                let read = match self.fetcher {
+                    Some(_) => read.with_priority(ReadPriority::Replay),
+                    None => read,
+                };
                 return Ok(self.read_from_disk(move || read.run().map(|()| known)));
             }
         };
@@ -445,7 +450,10 @@ impl Reader {
         self.empty_reads = 0;
         if self.fetcher.is_some() {
             self.record_fetch(from);
-            let records = batches.iter().map(|batch| record_count(batch)).sum();
+            let records = batches
+                .iter()
+                .filter_map(|batch| BatchHeader::record_count_of(batch));
+            let records = records.map(u64::from).sum();
             let bytes: usize = batches.iter().map(Bytes::len).sum();
             self.replicas.metrics.sent(records, bytes as u64);
         }
@@ -624,12 +632,4 @@ impl Reader {
             }
         }
     }
-}
-
-/// A stored batch's record count: a big-endian `u32` at byte 57 of its header.
-fn record_count(batch: &[u8]) -> u64 {
-    batch
-        .get(57..61)
-        .and_then(|bytes| bytes.try_into().ok())
-        .map_or(0, |bytes| u64::from(u32::from_be_bytes(bytes)))
 }
