@@ -144,7 +144,7 @@ pub(super) async fn begin(
                         }
                         if error::code(&cause) == Code::NotLeaderOrFollower {
                             led_elsewhere = true;
-                            delay_until = delay_until.max(arrived + rejection_delay(&cause));
+                            delay_until = delay_until.max(rejection_time(&cause, arrived));
                         }
                         client.add_leader_endpoint(&cause, &mut response.node_endpoints);
                         error_response(index, code(&cause, version), Some(&cause))
@@ -188,18 +188,20 @@ fn code(cause: &ApiError, version: i16) -> Code {
     }
 }
 
-/// The delay between a batch's arrival and its error response.
-fn rejection_delay(cause: &ApiError) -> Duration {
+/// The earliest time for a batch's error response.
+fn rejection_time(cause: &ApiError, arrived: Instant) -> Instant {
     if let Some(ms) = cause.detail(detail::HOLD_MS) {
-        return Duration::from_millis(ms);
+        // The shard counts from the rejection, not from the arrival.
+        return Instant::now() + Duration::from_millis(ms);
     }
     // Ignore the retry delay of a stopping broker.
     let delay = cause
         .retry_after
         .filter(|_| cause.reason == Some(Reason::NoLeader));
-    delay.map_or(NOT_LEADER_DELAY, |delay| {
-        delay.clamp(NOT_LEADER_DELAY, REJECTION_DELAY_MAX)
-    })
+    arrived
+        + delay.map_or(NOT_LEADER_DELAY, |delay| {
+            delay.clamp(NOT_LEADER_DELAY, REJECTION_DELAY_MAX)
+        })
 }
 
 fn error_response(
