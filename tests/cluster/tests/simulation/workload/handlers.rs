@@ -21,6 +21,8 @@ const TOPIC: &str = "orders";
 const DEAD_LETTERS: &str = "orders-dead";
 const GROUP: &str = "handlers";
 const KEYS: usize = 5;
+/// The fewest successes during a failed attempt that the client takes as evidence against its record.
+const OVERTAKING_RECORDS: usize = 4;
 const ATTEMPTS: u32 = 10;
 
 /// Items of partitions.
@@ -47,7 +49,7 @@ enum Database {
     DownForKey(usize),
 }
 
-/// A record's failed attempts, and whether one of them was outside an outage of all keys.
+/// A record's failed attempts, and whether an outage of all keys does not explain one of them.
 type Failures = BTreeMap<(i32, i64), (u32, bool)>;
 
 /// What the handlers of all processes have done.
@@ -84,6 +86,7 @@ async fn handle(
         .starts
         .lock()
         .insert((partition, (record.offset, open)));
+    let applied_before = results.applied.lock().len();
     pause(
         0..=if rand::random_ratio(1, 20) {
             3_000
@@ -95,9 +98,12 @@ async fn handle(
     let (database, position) = (*results.database.lock(), (partition, record.offset));
     if [Database::Down, Database::DownForKey(key.1)].contains(&database) || rand::random_ratio(1, 5)
     {
+        // A slow attempt that fails after later records have succeeded looks like a poison record's.
+        let is_overtaken = results.applied.lock().len() >= applied_before + OVERTAKING_RECORDS;
         let mut failures = results.failures.lock();
         let (count, is_suspect) = failures.entry(position).or_default();
-        (*count, *is_suspect) = (*count + 1, *is_suspect || database != Database::Down);
+        *count += 1;
+        *is_suspect |= database != Database::Down || is_overtaken;
         if *count >= ATTEMPTS && *is_suspect {
             results.postponed.lock().insert(position);
             results.handled.lock().insert(position);
