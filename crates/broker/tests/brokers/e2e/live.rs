@@ -16,13 +16,13 @@ use crate::e2e::support::*;
 /// Timeout for detecting a stall; well above the stall threshold.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Probes until `status` is returned. Every probe must respond promptly.
-async fn probe_until(broker: &TestBroker, status: u16) -> String {
+/// Probes until `status` is returned with `text`. Every probe must respond promptly.
+async fn probe_until(broker: &TestBroker, status: u16, text: &str) -> String {
     let begun = Instant::now();
     loop {
         let probe = tokio::time::timeout(Duration::from_secs(3), broker.http("/livez"));
         let (found, body) = probe.await.expect("a probe is answered at once");
-        if found == status {
+        if found == status && body.contains(text) {
             return body;
         }
         assert!(begun.elapsed() < DETECTION_TIMEOUT, "{found}: {body}");
@@ -67,8 +67,8 @@ async fn check_stalled_thread(thread: &'static str, name: &str) {
         admin.create_topic(request).await
     });
     producing.send(&topic, 0, batch(&["b"], None)).await;
-    let body = probe_until(&broker, 503).await;
-    assert!(body.contains(name), "{thread}: {body}");
+    // A flusher that hangs while it runs a shard stalls that shard too, whose limit is shorter.
+    probe_until(&broker, 503, name).await;
     let (ready, message) = broker.http("/readyz").await;
     assert!(
         ready == 503 && message.contains(name),
@@ -77,7 +77,7 @@ async fn check_stalled_thread(thread: &'static str, name: &str) {
     let observed = tokio::time::timeout(DETECTION_TIMEOUT, observe(&broker)).await;
     observed.expect("whoever asks does not wait for the disk");
     drop(held);
-    probe_until(&broker, 200).await;
+    probe_until(&broker, 200, "").await;
     assert_eq!(broker.http("/readyz").await.0, 200, "{thread}");
     producing.next_response().await.ack();
     creating.await.unwrap().unwrap();
@@ -110,11 +110,11 @@ async fn a_blocked_worker_is_reported() {
     // The blocked worker may have been polling sockets and timers. Wake another worker to take
     // over.
     broker.runtime.spawn(async {});
-    let body = probe_until(&broker, 503).await;
+    let body = probe_until(&broker, 503, "").await;
     assert!(body.starts_with("worker "), "{body}");
     free.send(()).unwrap();
     held_up.await.unwrap().unwrap();
-    probe_until(&broker, 200).await;
+    probe_until(&broker, 200, "").await;
 }
 
 async fn health_of(broker: &TestBroker, service: &str) -> ServingStatus {
