@@ -25,28 +25,113 @@ use crate::message::{Body, Envelope, NodeId};
 /// A replica's volatile state for write caching.
 #[derive(Debug, Default)]
 pub(super) struct Caching {
-    /// Leader only: the term and the last index that each follower has in its page cache.
-    cached: BTreeMap<NodeId, (u64, u64)>,
-    /// Leader only: the [`Body::LogEndQuery`]s to answer in this iteration.
-    queries: BTreeMap<NodeId, u64>,
-    /// Leader only: the followers that have been told of the log's possible loss.
-    informed: BTreeSet<NodeId>,
-    /// Candidate only: the votes granted in this round, by voter.
-    votes: BTreeMap<NodeId, Vote>,
-    /// The term that this replica has won only because all voters agreed.
-    uncertain_term: Option<u64>,
-    /// Follower with an uncertain tail: the index at which a leader's log has ended since the restart.
+    mode: Mode,
+    /// With an uncertain tail: the index at which a leader's log has ended since the restart.
     confirming_index: Option<u64>,
+}
+
+/// Follows raft-rs's role, at the latest at the end of an iteration.
+#[derive(Debug, Default)]
+enum Mode {
+    #[default]
+    Following,
+    Campaigning(Round),
+    Leading(Leadership),
+}
+
+/// A count of votes or of pre-votes.
+#[derive(Debug)]
+struct Round {
+    term: u64,
+    /// False for pre-votes, which have the same term as the votes that follow them.
+    is_binding: bool,
+    granted: BTreeMap<NodeId, Vote>,
+    /// The round was won only because all voters agreed.
+    is_uncertain: bool,
 }
 
 #[derive(Debug)]
 struct Vote {
-    term: u64,
-    /// False for a pre-vote.
-    is_binding: bool,
     has_uncertain_tail: bool,
     /// The response, until raft-rs may count it.
     held: Option<Message>,
+}
+
+#[derive(Debug, Default)]
+struct Leadership {
+    term: u64,
+    /// The election was uncertain, and the log has no record of that yet.
+    must_record_loss: bool,
+    /// The last index that each follower has in its page cache.
+    cached: BTreeMap<NodeId, u64>,
+    /// The [`Body::LogEndQuery`]s to answer in this iteration.
+    queries: BTreeMap<NodeId, u64>,
+    /// The followers that have been told of the log's possible loss.
+    informed: BTreeSet<NodeId>,
+}
+
+impl Mode {
+    /// Continues this round, or begins it.
+    fn campaign(&mut self, term: u64, is_binding: bool) -> &mut Round {
+        if !matches!(self, Mode::Campaigning(round) if (round.term, round.is_binding) == (term, is_binding))
+        {
+            debug_assert!(
+                !matches!(self, Mode::Leading(earlier) if earlier.term >= term),
+                "campaigning for term {term} after {self:?}"
+            );
+            *self = Mode::Campaigning(Round {
+                term,
+                is_binding,
+                granted: BTreeMap::new(),
+                is_uncertain: false,
+            });
+        }
+        let Mode::Campaigning(round) = self else {
+            unreachable!("the round has begun");
+        };
+        round
+    }
+
+    /// Continues the leadership of this term, or begins it.
+    fn lead(&mut self, term: u64) -> &mut Leadership {
+        let must_record_loss = match self {
+            Mode::Leading(current) if current.term == term => None,
+            Mode::Leading(earlier) => {
+                debug_assert!(earlier.term < term, "leading term {term} after {earlier:?}");
+                Some(false)
+            }
+            Mode::Campaigning(round) if round.is_binding && round.term == term => {
+                debug_assert!(
+                    round.granted.values().all(|vote| vote.held.is_none()),
+                    "elected while votes are held: {round:?}"
+                );
+                Some(round.is_uncertain)
+            }
+            // A sole voter counts no votes.
+            Mode::Campaigning(_) | Mode::Following => Some(false),
+        };
+        if let Some(must_record_loss) = must_record_loss {
+            *self = Mode::Leading(Leadership {
+                term,
+                must_record_loss,
+                ..Leadership::default()
+            });
+        }
+        let Mode::Leading(leadership) = self else {
+            unreachable!("the leadership has begun");
+        };
+        leadership
+    }
+
+    /// The last index that a follower has reported as cached in this term, or 0.
+    fn cached_by(&self, node: NodeId, term: u64) -> u64 {
+        match self {
+            Mode::Leading(current) if current.term == term => {
+                current.cached.get(&node).copied().unwrap_or(0)
+            }
+            Mode::Leading(_) | Mode::Campaigning(_) | Mode::Following => 0,
+        }
+    }
 }
 
 /// Whether these voters include a member of every majority.
@@ -70,13 +155,8 @@ impl<S: LogStore> Group<S> {
                 return Some(own);
             }
             let synced = self.raw.raft.prs().get(node)?.matched;
-            let cached = self
-                .caching
-                .cached
-                .get(&node)
-                .filter(|(term, _)| *term == self.term());
-            self.responded_recently(node)
-                .then(|| cached.map_or(synced, |(_, index)| synced.max(*index)))
+            let cached = self.caching.mode.cached_by(node, self.term());
+            self.responded_recently(node).then(|| synced.max(cached))
         };
         let indexes = self
             .membership
@@ -125,15 +205,23 @@ impl<S: LogStore> Group<S> {
         let is_member = self.raw.raft.prs().get(from).is_some();
         if self.is_leader() && term == self.term() && is_member && index <= self.log().last_index()
         {
-            let known = self.caching.cached.entry(from).or_default();
-            *known = (term, index).max(*known);
+            let known = self.as_leader().cached.entry(from).or_default();
+            *known = index.max(*known);
             self.last_response.insert(from, self.awake_ticks);
         }
     }
 
+    fn as_leader(&mut self) -> &mut Leadership {
+        debug_assert!(self.is_leader());
+        let term = self.term();
+        self.caching.mode.lead(term)
+    }
+
     /// Forgets the votes of an earlier round.
     pub(super) fn begin_vote_count(&mut self) {
-        self.caching.votes.clear();
+        if let Mode::Campaigning(round) = &mut self.caching.mode {
+            round.granted.clear();
+        }
     }
 
     /// Returns the messages that raft-rs may process now. Granted votes are held for as long as they could
@@ -156,14 +244,11 @@ impl<S: LogStore> Group<S> {
         }
         let is_vote = raft.state == StateRole::Candidate;
         let (own, is_own_certain) = (self.options.node, self.log().uncertain_tail().is_none());
-        let votes = &mut self.caching.votes;
-        // A pre-vote has the same term as the vote that follows it.
-        votes.retain(|_, vote| (vote.term, vote.is_binding) == (term, is_vote));
+        let round = self.caching.mode.campaign(term, is_vote);
+        let votes = &mut round.granted;
         votes.insert(
             message.from,
             Vote {
-                term,
-                is_binding: is_vote,
                 has_uncertain_tail,
                 held: Some(message),
             },
@@ -182,9 +267,7 @@ impl<S: LogStore> Group<S> {
             .into_iter()
             .flatten()
             .all(|voter| voter.node == own || votes.contains_key(&voter.node));
-        if is_vote && is_unanimous && !is_safe {
-            self.caching.uncertain_term = Some(term);
-        }
+        round.is_uncertain |= is_unanimous && !is_safe;
         let admitted = votes.values_mut().filter(|_| is_safe || is_unanimous);
         admitted.filter_map(|vote| vote.held.take()).collect()
     }
@@ -200,7 +283,7 @@ impl<S: LogStore> Group<S> {
 
     fn on_log_end_query(&mut self, from: NodeId, term: u64, restart: u64) {
         if self.is_caught_up() && term == self.term() && self.raw.raft.prs().get(from).is_some() {
-            self.caching.queries.insert(from, restart);
+            self.as_leader().queries.insert(from, restart);
         }
     }
 
@@ -215,10 +298,12 @@ impl<S: LogStore> Group<S> {
 
     /// Responds to queries, and ends the uncertainty of the tail once that is possible.
     pub(super) fn confirm_tails(&mut self, now_ms: i64, out: &mut Output) {
-        let queries = std::mem::take(&mut self.caching.queries);
         if !self.is_leader() {
-            self.caching.cached.clear();
-            self.caching.informed.clear();
+            if self.raw.raft.state == StateRole::Follower
+                || matches!(self.caching.mode, Mode::Leading(_))
+            {
+                self.caching.mode = Mode::Following;
+            }
             let complete = self.committed.min(self.raw.raft.raft_log.persisted);
             if self
                 .caching
@@ -230,13 +315,12 @@ impl<S: LogStore> Group<S> {
             }
             return;
         }
-        for (node, restart) in queries {
+        for (node, restart) in std::mem::take(&mut self.as_leader().queries) {
             let index = self.log().last_index();
             self.send_in_term(node, Body::LogEnd { restart, index }, out);
         }
-        self.caching.votes.clear();
         let is_uncertain = self.log().uncertain_tail().is_some();
-        if self.caching.uncertain_term.take() == Some(self.term())
+        if std::mem::take(&mut self.as_leader().must_record_loss)
             || is_uncertain && self.is_sole_voter()
         {
             out.missing_from = Some(self.log().record_possible_loss(now_ms));
@@ -259,7 +343,7 @@ impl<S: LogStore> Group<S> {
                 .prs()
                 .get(node)
                 .is_some_and(|progress| progress.matched > 0);
-            if follows && node != self.options.node && self.caching.informed.insert(node) {
+            if follows && node != self.options.node && self.as_leader().informed.insert(node) {
                 self.send_in_term(node, Body::PossibleLoss(loss), out);
             }
         }

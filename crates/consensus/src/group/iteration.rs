@@ -399,6 +399,9 @@ impl<S: LogStore> Group<S> {
 }
 
 /// The state that must be durable before a message is sent.
+///
+/// raft-rs would hold all messages of a follower until everything before them is persisted. A slow
+/// sync would then delay the responses to heartbeats, and cause an election.
 enum RequiredDurability {
     /// No durable state is required.
     Nothing,
