@@ -1,4 +1,4 @@
-//! Checks the goal of each long operation against the cluster's state (ADR 0079). The controller, the
+//! Checks the goal of each long operation against the cluster's state. The controller, the
 //! progress reports and the dry runs all use these checks.
 //!
 //! **Invariant.** An operation is done only if its goal holds. An empty plan is not enough, because the
@@ -52,7 +52,13 @@ pub fn check(
         (OperationKind::ReplicationFactor, Some(Some(topic))) => {
             replication_factor(table, topic, soft.view.live)
         }
-        _ => unless(table.changes_of(operation.id), || None),
+        (OperationKind::ReplicationFactor, None) => {
+            Goal::Failed("the operation names no topic".to_owned())
+        }
+        (OperationKind::Unspecified, _) => {
+            unless(1, || Some("the operation is of an unknown kind".to_owned()))
+        }
+        (OperationKind::Move, _) => unless(table.changes_of(operation.id), || None),
     }
 }
 
