@@ -1,5 +1,4 @@
 //! Checks that records survive a round trip through a batch, for every codec and option.
-#![allow(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
 use bytes::Bytes;
 use proptest::collection::vec;

@@ -1,5 +1,4 @@
 //! Reads of records that are not in the page cache, on a real file system.
-#![allow(clippy::unwrap_used, reason = "a test stops at the first surprise")]
 
 use std::fs::{File, OpenOptions};
 use std::io::Read;

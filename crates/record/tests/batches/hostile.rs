@@ -1,5 +1,4 @@
 //! Malformed input must produce a typed error, within the limits and without a panic.
-#![allow(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
 use bytes::Bytes;
 use proptest::prelude::*;

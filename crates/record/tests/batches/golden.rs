@@ -1,7 +1,6 @@
 //! Tests against batches from two other implementations (Kafka's Java client and kafka-python), and
 //! against batches that this crate wrote when the format was frozen. See `fixtures/README.md` for
 //! their origin.
-#![allow(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
 use std::path::PathBuf;
 

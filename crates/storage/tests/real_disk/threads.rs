@@ -3,7 +3,6 @@
 //! A small journal makes group commits wait for checkpoints, and small segments roll and seal
 //! constantly. Replicas are created and removed, and reads start cold. A watchdog detects
 //! deadlocks.
-#![allow(clippy::unwrap_used, reason = "a test stops at the first surprise")]
 
 use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};

@@ -1,5 +1,4 @@
 //! Tests a data directory whose ancestors cannot be synced, as on an appliance's squashfs root.
-#![allow(clippy::unwrap_used, reason = "a test stops at the first surprise")]
 
 use std::path::Path;
 use std::sync::Arc;
