@@ -14,6 +14,8 @@
 //! - The segments are synced before the checkpoint row that lists them, and the row before the
 //!   journal record that activates it.
 
+mod frames;
+
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,6 +23,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
+use self::frames::FrameVerifier;
 use crate::budget::REQUEST_BYTES;
 use crate::bugs::Bug;
 use crate::disk::{DiskFile, OpenMode};
@@ -28,17 +31,13 @@ use crate::error::{Error, Result, full_or};
 use crate::files::Shared;
 use crate::files::policy::CatchUpEvent;
 use crate::files::segment::Segment;
-use crate::format::effects::{Effects, Payload, validate_frame};
 use crate::format::file_header::{FIRST_FRAME, FileHeader};
 use crate::format::footer::Footer;
-use crate::format::frame::{EntryKind, FrameHeader};
-use crate::format::index::{PayloadSummary, SparseIndex};
 use crate::format::manifest::{EntryPosition, SegmentManifest, SnapshotManifest};
 use crate::format::membership::Membership;
 use crate::format::position::{HardState, LogPosition};
 use crate::format::producers::Producers;
 use crate::format::ranges::Ranges;
-use crate::format::scan::FrameScan;
 use crate::format::table::{InstallRow, TableFile, TableReplica};
 use crate::format::terms::TermRuns;
 use crate::ids::FileId;
@@ -686,113 +685,6 @@ fn write_row(shared: &Shared, file: &dyn DiskFile, row: &InstallRow, id: FileId)
         .and_then(|()| file.set_len(len))
         .map_err(|e| full_or(e, len, context()))?;
     shared.fatal(file.sync().map_err(context()))
-}
-
-/// Verifies all frames of a received segment.
-struct FrameVerifier<'a> {
-    manifest: &'a SegmentManifest,
-    committed: (u64, u64),
-    position: EntryPosition,
-    pos: u64,
-    index: SparseIndex,
-    terms: Vec<(u64, u64)>,
-    config: Option<Membership>,
-}
-
-impl<'a> FrameVerifier<'a> {
-    fn new(manifest: &'a SegmentManifest, committed: (u64, u64)) -> Self {
-        FrameVerifier {
-            manifest,
-            committed,
-            position: manifest.first,
-            pos: FIRST_FRAME,
-            index: SparseIndex::new(),
-            terms: Vec::new(),
-            config: None,
-        }
-    }
-
-    fn run(&mut self, file: &dyn DiskFile, name: &str) -> Result<()> {
-        let end = self.manifest.frames_end;
-        let mut scan = FrameScan::new(file, name.to_owned(), end, false);
-        while self.pos < end {
-            let invalid = |fault| Error::InvalidFrame {
-                index: self.position.index + 1,
-                fault,
-            };
-            let (header, payload) = scan.frame(self.pos)?.map_err(invalid)?;
-            validate_frame(&header, payload).map_err(invalid)?;
-            self.follow(&header)?;
-            self.accept(&header, payload);
-        }
-        let (position, last) = (self.position, self.manifest.last);
-        let ends_right = match self.manifest.kind.chain() {
-            Some(chain) => {
-                position.chain == chain
-                    && position.index <= last.index
-                    && position.next_offset <= last.next_offset
-            }
-            None => position == last,
-        };
-        ends_right.ok_or_else(|| {
-            Error::corrupt(name, "the end of the segment does not match the manifest")
-        })
-    }
-
-    fn follow(&self, header: &FrameHeader) -> Result<()> {
-        let before = &self.position;
-        let follows = header
-            .check_follows(before.index, before.next_offset, before.chain)
-            .is_ok();
-        let (index, chain) = self.committed;
-        let is_compacted = header.kind == EntryKind::Compacted;
-        let agrees = is_compacted || header.index != index || header.chain == chain;
-        if follows
-            && agrees
-            && self.manifest.kind.admits(header.kind)
-            && header.append_time_ms >= before.time_ms
-            && header.term >= before.term
-        {
-            return Ok(());
-        }
-        let expected = match agrees {
-            true => header.chain_after(before.chain),
-            false => chain,
-        };
-        Err(Error::Diverged {
-            index: header.index,
-            expected,
-            found: header.chain,
-        })
-    }
-
-    fn accept(&mut self, header: &FrameHeader, payload: &[u8]) {
-        self.index.push(
-            header.index,
-            header.base_offset,
-            self.pos,
-            self.position.chain,
-            PayloadSummary::of(header, self.pos, Payload::whole(payload)),
-        );
-        if header.term != self.position.term || self.terms.is_empty() {
-            self.terms.push((header.index, header.term));
-        }
-        if header.kind == EntryKind::Config {
-            let payload = Effects::of(header, Payload::whole(payload))
-                .config
-                .unwrap_or_default();
-            let index = header.index;
-            self.config = Some(Membership { index, payload });
-        }
-        self.position = EntryPosition {
-            index: header.index,
-            term: header.term,
-            chain: header.chain,
-            next_offset: header.next_offset(),
-            time_ms: header.append_time_ms,
-        };
-        self.pos += header.frame_len();
-    }
 }
 
 fn check_applicable(log: &RaftLog, manifest: &SnapshotManifest) -> Result<(u64, u64)> {
