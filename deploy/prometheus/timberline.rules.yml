@@ -1,4 +1,4 @@
-# Timberline alerts. deploy/README.md explains how to load and test them.
+# Timberline alerts. docs/operating/monitoring.md explains how to load them.
 #
 # `severity: critical` needs immediate action: data is unavailable, or would be after one more failure.
 # `severity: warning` can wait for working hours. `runbook_url` links each alert to its runbook page.

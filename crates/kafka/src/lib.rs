@@ -7,6 +7,9 @@
 //! **Invariants.** Every count and length is checked against the remaining input, and a decoded
 //! message's memory is bounded ([`wire::PREALLOCATED_MAX`]). Records are decoded as slices of their
 //! frame and sent as slices, without copying.
+//!
+//! Existing crates for Kafka's protocol copy record batches, and allocate for counts that a client
+//! merely claims.
 #![forbid(unsafe_code)]
 
 pub mod code;

@@ -1,4 +1,7 @@
 //! The total lag of a consumer group, for the metrics, the console and the CLI.
+//!
+//! The broker does not know where a consumer starts without a committed offset. Counting from the
+//! log start would show a consumer that has started at the end as far behind.
 
 /// The sum over the partitions that have a committed offset. Without any, the total is unknown.
 #[derive(Clone, Copy, Debug)]

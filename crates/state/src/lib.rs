@@ -14,8 +14,8 @@
 //! **Invariants.** The same inputs give the same state on every broker. Time is passed as an
 //! argument.
 //!
-//! This crate has no threads, I/O, clock or knowledge of Raft. The `node` crate persists and
-//! executes its decisions.
+//! This crate has no threads, I/O, clock or knowledge of Raft. The broker's crates persist and
+//! execute its decisions.
 #![forbid(unsafe_code)]
 #![allow(
     missing_docs,

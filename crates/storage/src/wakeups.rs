@@ -1,4 +1,4 @@
-//! Combines the wake-ups of a thread that queues several items for other threads (ADR 0045).
+//! Combines the wake-ups of a thread that queues several items for other threads.
 //!
 //! A thread that is woken for the first item processes it alone, and the other items then need a
 //! wake-up, a message or a sync of their own. Code inside [`combine`] must not block on the work

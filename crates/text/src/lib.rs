@@ -1,6 +1,6 @@
 //! Durations, times and text as users write them, in flags, configuration files and requests.
 //!
-//! `docs/reference/command-line.md` describes the grammar.
+//! `docs/using/command-line.md` describes the grammar.
 //!
 //! **Invariants.** A time of day without a zone is refused. Nothing here reads the clock.
 //!

@@ -1,4 +1,8 @@
-//! Decides which certificates of the trusted CAs belong to brokers (ADR 0077).
+//! Decides which certificates of the trusted CAs belong to brokers.
+//!
+//! Brokers bypass ACLs, and the same CAs sign the certificates of other services. A separate CA for
+//! peers would need a second certificate on each broker. Names other than `broker` are configured
+//! or learned, because a wrong guess would stop the cluster.
 
 use std::collections::HashMap;
 

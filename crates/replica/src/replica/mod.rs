@@ -343,6 +343,9 @@ impl<O: Host> Replica<O> {
     }
 
     /// A follower's missing entries, if small enough for the priority connection.
+    ///
+    /// The bulk connection's speed plays no part. Estimates of it fail on shaped links, and each
+    /// wrong estimate makes a small write wait for the whole queue.
     pub(crate) fn priority_entries(&mut self, node: NodeId) -> Option<Envelope> {
         self.group.priority_entries(node)
     }

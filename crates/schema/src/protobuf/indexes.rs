@@ -1,7 +1,8 @@
-//! The positions by which a payload names a nested message. See ADR 0061.
+//! The positions by which a payload names a nested message.
 //!
 //! A map or a group declares a message implicitly. Serializers count those messages, whereas Java's
 //! deserializer counts the declarations in the schema's text. A placeholder makes both agree.
+//! Confluent's registry declares the entry with `option map_entry`, but `protoc` rejects that.
 
 use std::collections::{HashMap, HashSet};
 

@@ -1,4 +1,4 @@
-//! Plans moves that even out disk use, then write traffic, then replica counts (ADR 0064).
+//! Plans moves that even out disk use, then write traffic, then replica counts.
 //!
 //! Each measure has a convex cost that is linear within bands of one tolerance. A move lowers the cost
 //! of one measure and raises that of no more important one, so repeated planning ends. Within a band,

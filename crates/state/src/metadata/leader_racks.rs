@@ -1,7 +1,8 @@
-//! The racks that should lead a topic or the cluster. See ADR 0084.
+//! The racks that should lead a topic or the cluster.
 //!
 //! The controller keeps a replica of the best rack first in each partition, so that it is the
 //! preferred leader. The other racks count only while that replica cannot lead.
+//! Without that reordering, Kafka's tools would report every leader as misplaced.
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, metadata_command::Command};

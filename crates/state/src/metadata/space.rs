@@ -2,6 +2,9 @@
 //!
 //! A report lists the replicas that its free space accounts for. Every other replica that is assigned
 //! to the broker counts as incoming, so an old report does not let two moves take the same space.
+//!
+//! Limits refer to the space that the logs can use, not to the file system, so that a small cluster
+//! on a nearly full shared disk still repairs itself.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

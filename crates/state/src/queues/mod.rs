@@ -1,5 +1,5 @@
 //! Queues: Kafka's share groups, with back-off, dead letters and order by key. See
-//! `docs/reference/queues.md` and ADR 0049.
+//! `docs/using/queues.md` and ADR 0049.
 //!
 //! A *share partition* is one group's view of one partition.
 //!

@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     fn every_default_is_valid_and_documented() {
-        let page = include_str!("../../../../docs/reference/queues.md");
+        let page = include_str!("../../../../docs/using/queues.md");
         for key in KEYS {
             set(key.name, key.default).unwrap();
             assert!(page.contains(&format!("| `{}`", key.name)), "{}", key.name);

@@ -2,6 +2,9 @@
 //!
 //! These reads are optional: one that is rejected or fails is made by the reader itself. The few
 //! threads that run them bound the disk and CPU time that replays take in the background.
+//!
+//! Reading ahead must need no state in the reader, because many Kafka clients get a new reader for
+//! each fetch.
 
 use std::collections::VecDeque;
 

@@ -416,6 +416,9 @@ impl Segment {
     /// Evicts the synced pages of a follower's segment unless it is being read. Later writes then
     /// reuse those pages, which is cheaper than using fresh ones, and the cache stays available for
     /// logs with readers.
+    ///
+    /// Writing with `O_DIRECT` saves no more CPU time, but would block the shard, and would need
+    /// padded frames and a second source for readers.
     pub(crate) fn drop_synced_pages(&self, shared: &Shared) {
         let value = shared.options.follower_cache_bytes;
         let Some(value) = value.filter(|_| self.follower.load(Ordering::Relaxed)) else {

@@ -3,6 +3,9 @@
 //!
 //! Two files are written alternately, each with a generation and a checksum. Recovery uses the
 //! intact one with the higher generation. See `docs/storage-format.md` for the layout.
+//!
+//! A row lists every live segment. Reading their headers instead would take seconds with many
+//! partitions, and a missing file would silently change the log.
 
 pub(crate) mod incremental;
 

@@ -1,4 +1,7 @@
 //! The positions at which a snapshot can end, and the pins that retain its segments.
+//!
+//! Pins are under the log's state lock, so that selecting and pinning segments is atomic with
+//! respect to truncation, snapshot installation and checkpoints.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};

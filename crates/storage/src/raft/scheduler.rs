@@ -124,7 +124,7 @@ impl Scheduler {
 }
 
 /// Runs work on a flusher thread that has nothing to sync. Work that appends then saves the switch
-/// to that thread (ADR 0086).
+/// to that thread.
 #[derive(Debug)]
 pub struct IdleFlusher(pub(crate) Weak<Scheduler>);
 

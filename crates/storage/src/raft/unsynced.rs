@@ -284,6 +284,7 @@ impl Unsynced {
 
     /// Handles a completed direct sync. The next direct sync may start with the group commit that
     /// records the completed sync.
+    /// Waiting for that group commit would cost up to a tenth of the throughput.
     fn direct_synced(&mut self, synced_file: FileId, synced_to: u64) {
         for mark in self.pending_syncs.iter_mut() {
             if let PendingSyncKind::Direct { file, upto, synced } = &mut mark.kind

@@ -1,4 +1,4 @@
-//! A journal outside its data directory (ADR 0069).
+//! A journal outside its data directory.
 //!
 //! Either directory can be unmounted, replaced or restored without the other. Recovery therefore
 //! changes nothing until the journal is known to match the data directory.
@@ -8,6 +8,10 @@
 //! - The position file never names a group commit that is not synced, and the label never names a
 //!   position or a token that is not.
 //! - A journal that has been used is overwritten only by the data directory that knows its token.
+//!
+//! With a symbolic link, an older journal would look like one that a crash had cut short. A
+//! mismatch prevents the start even if peers could repair it, because the usual cause is a missing
+//! mount, and a new journal would then be on the wrong disk.
 
 mod candidate;
 mod relocate;

@@ -1,4 +1,4 @@
-//! The flusher threads, which decide when a group commit begins and then run it (ADR 0067).
+//! The flusher threads, which decide when a group commit begins and then run it.
 //!
 //! One thread at a time holds the [`Schedule`] and waits for work. On a disk with a long round
 //! trip, it releases the schedule before it writes, so that another thread can begin the next
@@ -22,6 +22,9 @@ use crate::store::threads::{OptionalTask, Sync};
 
 /// How long the journal is idle before it writes a closing mark, which proves that the last group
 /// commit was synced.
+///
+/// Without the mark, later damage to that group commit would look like a torn write. A mark after
+/// every group commit would double the number of syncs.
 const CLOSING_MARK_DELAY: Duration = Duration::from_millis(300);
 /// A group commit with at least this many records suggests that more are about to arrive.
 const BUSY_RECORDS_MIN: usize = 4;

@@ -18,7 +18,7 @@
 //!
 //! Lock order: finishing → journal → checkpoints, and journal → log state → log segments → queue.
 //!
-//! Invariants (ADR 0067):
+//! Invariants:
 //! - Group commits may be written in any order, but take effect in the order of their numbers.
 //! - Those in flight are together no larger than one may be. The first that proves another one
 //!   synced therefore lies within the range that recovery searches.
@@ -49,6 +49,9 @@ use crate::store::recovery::format::{Identity, JournalFormat, write_identity};
 
 /// Journal bytes reserved for hard states, direct-sync records and segment headers while a
 /// checkpoint runs.
+///
+/// Frames that would need the reserve are synced directly, so a slow checkpoint does not stop the
+/// appends of every partition.
 const JOURNAL_RESERVE: u64 = 256 << 10;
 
 /// Maximum number of group commits in flight.

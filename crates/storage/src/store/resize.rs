@@ -3,6 +3,8 @@
 //! Invariants:
 //! - The size changes only while neither checkpoint table needs anything in the journal.
 //! - The file is at least as long as either table says, or recovery would report a loss.
+//!
+//! The journal never grows by itself, because its size bounds the time and memory of recovery.
 
 use std::ops::Range;
 

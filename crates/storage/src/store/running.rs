@@ -248,6 +248,7 @@ fn run_maintenance(store: &Store, pool: &Sender<Sync>, indexer: &Sender<PendingS
 
 /// Seals segments and loads their ages: one of each, and more until the deadline. Callers allow as
 /// much time as a checkpoint has just taken, so that neither kind of work starves the other.
+/// A separate thread could write a footer while a checkpoint deletes that segment.
 fn maintain_segments(store: &Store, indexer: &Sender<PendingSeal>, deadline: Instant) {
     loop {
         match store.begin_seal() {

@@ -1,4 +1,4 @@
-//! Sends slices of memory maps to sockets without copying them (ADR 0056).
+//! Sends slices of memory maps to sockets without copying them.
 //!
 //! A slice is recognized by its address, so the layers between a log and a socket pass on ordinary
 //! bytes. A map is unregistered before it is unmapped.

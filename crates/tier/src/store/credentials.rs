@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{OpenError, invalid};
 
-/// The source of a cloud store's credentials. `docs/reference/stores.md` lists the names for each service.
+/// The source of a cloud store's credentials. `docs/operating/stores.md` lists the names for each service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Credentials {

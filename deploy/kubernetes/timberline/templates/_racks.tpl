@@ -1,4 +1,5 @@
-{{/* Where a broker's rack comes from: `label` of its pod, the name of its `node`, or `none` for one rack that all share (ADR 0023). */}}
+{{/* Where a broker's rack comes from: `label` of its pod, the name of its `node`, or `none` for one rack that all share.
+Reading the node's zone would need a ClusterRole, and a StatefulSet for each zone would upgrade a broker in every zone at once. */}}
 {{- define "timberline.rackSource" -}}
 {{- $rack := .Values.rack -}}
 {{- $isDefault := and (eq $rack.label "topology.kubernetes.io/zone") (not $rack.anyVersion) -}}

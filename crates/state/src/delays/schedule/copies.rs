@@ -1,4 +1,4 @@
-//! Copies of waiting records at the end of the log, which let old segments be deleted (ADR 0072).
+//! Copies of waiting records at the end of the log, which let old segments be deleted (ADR 0059).
 //!
 //! A record is always identified and ordered by its original offset. A copy is only another place to
 //! read it, so it may be repeated, or arrive after the delivery.

@@ -2,6 +2,9 @@
 //!
 //! A member receives the partitions it may keep plus free ones. A revoked partition is reassigned
 //! only after its owner acknowledges the revocation or leaves.
+//!
+//! Only ownership is logged, because a target of 10,000 partitions would take tens of kilobytes at
+//! each join. A new coordinator recomputes the target, and the assignor is sticky.
 
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;

@@ -1,4 +1,4 @@
-//! Table version 6: a header page, and a series of changes that each start at a page (ADR 0066).
+//! Table version 6: a header page, and a series of changes that each start at a page.
 //!
 //! The first change has every row. A later one has the rows that differ from the file's previous
 //! table, and of their producers only those that differ.
@@ -7,6 +7,8 @@
 //! - The header's checksum covers all changes, so a torn write leaves the file's previous table or
 //!   none. A file never depends on the other one.
 //! - A process appends only to changes that it has written and synced itself.
+//!
+//! A file of producer state that both tables share would need its own redundancy and cleanup.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Runs the grouped syncs of a group commit so that they share the disk's round trips (ADR 0068).
+//! Runs the grouped syncs of a group commit so that they share the disk's round trips.
 
 use std::time::{Duration, Instant};
 

@@ -1,9 +1,12 @@
-//! Decides from measured throughput whether group commits use grouped syncs (ADR 0068).
+//! Decides from measured throughput whether group commits use grouped syncs.
 //!
 //! The journal has the lowest latency, so it is used until it is saturated. Grouped syncs are then
 //! tried, and kept while they carry more bytes than the journal did. Each comparison with the same
 //! result doubles the time until the next one. Logs that cache writes need no comparison, because their
 //! producers wait for no sync.
+//!
+//! A model of the disk would need its bandwidth, IOPS, burst allowance and file system. A lower
+//! `direct_sync_bytes` is slower still, because each sync then covers only a batch or two.
 
 use std::time::{Duration, Instant};
 
