@@ -9,7 +9,7 @@ build:
 
 # Runs the workspace's tests.
 test:
-    cargo test --workspace --locked
+    cargo test --workspace --tests --locked
 
 # Runs the drills and simulations that `test` omits.
 slow *PART:
@@ -46,18 +46,23 @@ server *ARGS:
 drill KIND *ARGS:
     cargo run --release --bin timberline -- drill {{KIND}} {{ARGS}}
 
+# Runs a drill of tests/drills, for example `just test-drill damage --times 20`.
+test-drill *ARGS:
+    cargo build --release --workspace --bin timberline --bin drills
+    target/release/drills {{ARGS}}
+
 # Runs long failure tests: 1 GiB during kills, pauses and drains; cluster resizing; two 2 GiB rebuilds.
 chaos:
     CHAOS_BYTES=1073741824 cargo test --release --locked -p timberline-cli --test product -- --nocapture --ignored a_file_comes_back
     cargo run --release --bin timberline -- drill resize --times 6 --partitions 12 --rate 1500
-    cargo run --release --bin timberline -- drill rebuild --size 2GiB --trimmed 256MiB --rate 10MB
-    cargo run --release --bin timberline -- drill rebuild --size 2GiB --trimmed 0 --rate 10MB --by new-broker
+    just test-drill rebuild --size 2GiB --trimmed 256MiB --rate 10MB
+    just test-drill rebuild --size 2GiB --trimmed 0 --rate 10MB --new-broker
 
 # Runs long drills with topic changes and file corruption (about 40 minutes).
 strikes:
-    cargo run --release --bin timberline -- drill metadata --times 200
-    cargo run --release --bin timberline -- drill damage --times 300 --size 1GiB
-    cargo run --release --bin timberline -- drill damage --times 100 --brokers 1
+    just test-drill metadata --times 200
+    just test-drill damage --times 300 --size 1GiB
+    just test-drill damage --times 100 --brokers 1
 
 # Kills one rack at a time in a cluster of 30 brokers.
 thirty:
@@ -65,7 +70,7 @@ thirty:
 
 # Runs the soak test, which checks for leaks over a simulated year of use (about an hour).
 soak DAYS="365":
-    cargo run --release --bin timberline -- drill soak --days {{DAYS}}
+    just test-drill soak --days {{DAYS}}
 
 # Checks exactly-once delivery to a database while consumers and brokers are killed.
 churn MIB="1024":

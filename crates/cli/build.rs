@@ -1,6 +1,8 @@
 //! Passes the source's commit to the compiler as `SOURCE_COMMIT`, which is empty if it is unknown.
 //!
 //! An environment variable of that name takes precedence, for builds without the repository.
+//!
+//! A build script in a lower crate would recompile most of the workspace after every commit.
 #![allow(clippy::print_stdout, reason = "Cargo reads the standard output")]
 
 use std::path::Path;

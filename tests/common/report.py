@@ -11,7 +11,7 @@ from pathlib import Path
 
 RECENT_LINES = 40
 HEALTH_TIMEOUT_S = 10
-LOG_LINE = re.compile(r"Z +(?:INFO|WARN|ERROR) timberline(?:_node|_broker|::server)")
+LOG_LINE = re.compile(r"Z +(?:INFO|WARN|ERROR) timberline(?:_base|_service|_broker|::server)")
 ADDRESS = re.compile(r"^  gRPC .*\(advertised as (\S+)\)", re.MULTILINE)
 
 

@@ -6,63 +6,65 @@ use std::path::{Path, PathBuf};
 use syn::visit::{self, Visit};
 
 /// Each crate and its allowed dependencies, in dependency order.
-const CRATES: &[(&str, &[&str])] = &[
-    ("runtime", &[]),
-    ("text", &[]),
-    ("record", &[]),
-    ("proto", &[]),
-    ("storage", &["runtime", "record"]),
-    ("consensus", &["record", "storage"]),
-    ("replica", &["runtime", "record", "storage", "consensus"]),
-    ("tier", &["runtime", "text", "record", "storage"]),
-    ("state", &["text", "record", "proto"]),
-    ("schema", &["text"]),
-    ("registry", &["schema"]),
-    ("tls", &["runtime"]),
-    ("login", &[]),
+const CRATES: &[(&str, &str)] = &[
+    ("runtime", ""),
+    ("text", ""),
+    ("record", ""),
+    ("proto", ""),
+    ("json", "text proto"),
+    ("storage", "runtime record"),
+    ("consensus", "record storage"),
+    ("replica", "runtime record storage consensus"),
+    ("tier", "runtime text record storage"),
+    ("state", "text record proto"),
+    ("schema", "text"),
+    ("registry", "schema"),
+    ("tls", "runtime"),
+    ("login", ""),
+    ("config", "runtime text state"),
     (
-        "node",
-        &[
-            "runtime",
-            "text",
-            "record",
-            "proto",
-            "storage",
-            "consensus",
-            "replica",
-            "tier",
-            "state",
-            "schema",
-            "registry",
-            "tls",
-            "login",
-        ],
+        "base",
+        "runtime record proto storage replica tier state tls login config",
     ),
-    ("kafka", &[]),
+    ("access", "runtime text proto state login config base"),
+    (
+        "peer",
+        "runtime record proto storage consensus replica tls base",
+    ),
+    (
+        "replication",
+        "runtime record proto storage consensus replica tier state config base peer",
+    ),
+    (
+        "cluster",
+        "runtime proto storage consensus state tls config base peer replication",
+    ),
+    (
+        "coordinators",
+        "runtime text record proto storage replica tier state config base access peer replication cluster",
+    ),
+    (
+        "archive",
+        "runtime record proto storage replica tier state config base peer replication cluster coordinators",
+    ),
+    (
+        "service",
+        "runtime text record proto storage consensus replica tier state schema registry tls login config base access peer replication cluster coordinators archive",
+    ),
+    ("kafka", ""),
     // The broker uses storage and replicated-state types in its library API and in the console.
     (
         "broker",
-        &[
-            "runtime", "text", "record", "proto", "storage", "state", "node", "kafka", "tls",
-            "login",
-        ],
+        "runtime text record proto json storage state tls login service kafka",
     ),
-    ("client", &["runtime", "record", "proto", "tls", "login"]),
-    ("worker", &["client"]),
-    ("testing", &["broker", "client"]),
-    ("workload", &["client", "kafka", "record", "tls"]),
-    (
-        "mirror",
-        &[
-            "runtime", "text", "client", "kafka", "record", "login", "tls",
-        ],
-    ),
+    ("client", "runtime record proto tls login"),
+    ("worker", "client"),
+    ("testing", "broker client"),
+    ("workload", "record tls kafka client"),
+    ("mirror", "runtime text record tls login kafka client"),
     (
         "cli",
-        &[
-            "storage", "tier", "broker", "client", "workload", "mirror", "tls", "kafka", "schema",
-            "record", "text",
-        ],
+        "text record json storage tier schema tls kafka broker client workload mirror",
     ),
 ];
 
@@ -73,6 +75,7 @@ fn root() -> PathBuf {
 #[test]
 fn crates_depend_only_on_lower_layers() {
     for (at, (name, allowed)) in CRATES.iter().enumerate() {
+        let allowed = Vec::from_iter(allowed.split_whitespace());
         let above: Vec<&str> = CRATES[..at].iter().map(|(name, _)| *name).collect();
         assert!(allowed.iter().all(|other| above.contains(other)), "{name}");
         let manifest = root().join("crates").join(name).join("Cargo.toml");
@@ -292,35 +295,29 @@ fn modules_have_no_cycles() {
     }
 }
 
-/// The folders of `node`. Each may use only those before it.
-const NODE_LAYERS: [&str; 18] = [
-    "base",
-    "access",
-    "peer",
-    "replication",
-    "cluster",
-    "coordinator",
-    "groups",
-    "transactions",
-    "queues",
-    "delays",
-    "backup",
-    "tiering",
-    "registry",
-    "explain",
-    "exporter",
-    "node",
-    "session",
-    "server",
+/// The crates that consist of layers. Each folder may use only those before it.
+const LAYERS: [(&str, &str); 3] = [
+    (
+        "coordinators",
+        "coordinator groups transactions queues delays explain",
+    ),
+    ("archive", "backup tiering"),
+    ("service", "registry exporter node session server"),
 ];
 
 #[test]
-fn the_folders_of_node_use_only_lower_layers() {
+fn folders_use_only_lower_layers() {
+    for (name, layers) in LAYERS {
+        check_layers(name, layers);
+    }
+}
+
+fn check_layers(name: &str, layers: &str) {
     let mut all = BTreeMap::new();
-    modules(&root().join("crates/node/src"), &[], &mut all);
+    modules(&root().join("crates").join(name).join("src"), &[], &mut all);
     let layer = |module: &ModulePath| {
         let folder = module.first()?;
-        let found = NODE_LAYERS.iter().position(|layer| layer == folder);
+        let found = layers.split(' ').position(|layer| layer == folder);
         Some(found.unwrap_or_else(|| panic!("`{folder}` has no place among the layers")))
     };
     for (from, names) in all.iter().filter(|(from, _)| layer(from).is_some()) {
@@ -328,7 +325,10 @@ fn the_folders_of_node_use_only_lower_layers() {
             let to = match path[0].as_str() {
                 // The crate's root re-exports items without `self`.
                 "crate" if !all.contains_key(&path[1..2]) => {
-                    all[&Vec::new()].reexports[&path[1]][..1].to_vec()
+                    let mut origin = all[&Vec::new()].reexports[&path[1]][..1].to_vec();
+                    // An item of another crate is in no layer.
+                    origin.retain(|first| !first.starts_with("timberline_"));
+                    origin
                 }
                 _ => resolve(&all, from, path, 5),
             };

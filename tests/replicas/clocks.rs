@@ -19,7 +19,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use harness::rng::Rng;
-use timberline_node::clocks::{Bug, Change, Comparison, ages_before};
+use timberline_base::clock::comparison::{Bug, Change, Comparison, ages_before};
 use timberline_record::{BatchBuilder, Codec, ProducerStamp, TimestampType};
 use timberline_state::groups::core::api::Now;
 use timberline_storage::disk::{Disk, FaultDisk};

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use timberline_node::simulated::Bug;
+use timberline_cluster::simulated::Bug;
 
 use crate::{env, on_all_threads};
 

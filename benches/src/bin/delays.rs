@@ -26,7 +26,13 @@ const BATCH_RECORDS: usize = 100;
 const VALUE_BYTES: usize = 1024;
 
 async fn leader_of(client: &Client, topic: &str) -> Result<usize> {
-    let leader = client.admin().describe_topic(topic).await?.topic.partitions[0].leader_id;
+    let leader = client
+        .admin()
+        .describe_topic(topic)
+        .await?
+        .topic()
+        .partitions[0]
+        .leader_id;
     Ok(leader.context("there is no leader")? as usize)
 }
 

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture};
-use timberline_node::{
+use timberline_runtime::sync::Mutex;
+use timberline_service::{
     Descriptors, Error, Lifecycle, Listener, Metrics, Node, OwnHost, Phase, RunningNode, Start,
     listener_tls,
 };
-use timberline_runtime::sync::Mutex;
 use timberline_storage::disk::{Disk, RealDisk};
 use timberline_tls::Purpose;
 use tokio::sync::Notify;

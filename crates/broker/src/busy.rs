@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use timberline_node::{Flow, Session};
+use timberline_service::{Flow, Session};
 
 /// Polling time that has not yet been charged to a quota.
 #[derive(Debug, Default)]

@@ -5,9 +5,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use timberline_node::config::{AccessMode, BrokerConfig, TlsUse};
-use timberline_node::{Caller, Error, Node, OwnHost, Session, WarningSubject, now_ms};
-use timberline_node::{Task, propagate_panic};
+use timberline_service::config::{AccessMode, BrokerConfig, TlsUse};
+use timberline_service::{Caller, Error, Node, OwnHost, Session, WarningSubject, now_ms};
+use timberline_service::{Task, propagate_panic};
 use timberline_tls::{BrokerFiles, BrokerTls, ClientAuth};
 
 /// Interval between checks for changed files.

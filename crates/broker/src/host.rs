@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
-use timberline_node::Task;
-use timberline_node::config::{BrokerConfig, ByteSize, MEMORY_MIN, memory_limit};
-use timberline_node::{Lifecycle, WarningSubject, Warnings};
+use timberline_service::Task;
+use timberline_service::config::{BrokerConfig, ByteSize, MEMORY_MIN, memory_limit};
+use timberline_service::{Lifecycle, WarningSubject, Warnings};
 use timberline_storage::disk::{ignores_syncs, is_in_memory};
 
 /// Interval between checks that the blocking pool runs jobs.

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use tokio::task::JoinHandle;
 
-use timberline_node::{
+use timberline_service::{
     Caller, DISK_IS_FULL, Listener, Liveness, MetricsPage, Operation, Origin, Phase, Resource,
     Session, newest_log, shown_config,
 };

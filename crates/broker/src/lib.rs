@@ -8,7 +8,7 @@
 //! - `host`: resource limits. `certificate`: the broker's TLS certificate.
 //! - `unused_keys`: warnings about settings that have no effect.
 //!
-//! This crate translates between wire protocols and a `Session` of `timberline_node`, and owns
+//! This crate translates between wire protocols and a `Session` of `timberline_service`, and owns
 //! protocol-specific policy such as retries. The session authorizes, routes and executes requests.
 //!
 //! The crate is internal: it exports only what the `timberline` binary and the tests need, and its
@@ -33,6 +33,6 @@ mod unused_keys;
 mod waiting;
 
 pub use broker::{Broker, RunningBroker};
-pub use timberline_node::{
+pub use timberline_service::{
     BrokerConfig, Error, LogTail, config, metrics_reference, unclean_recovery, version,
 };

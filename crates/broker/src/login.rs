@@ -3,8 +3,8 @@
 use axum::http::{HeaderMap, header};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use timberline_node::Session;
 use timberline_proto::error::ApiError;
+use timberline_service::Session;
 
 use crate::config::AccessMode;
 

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::sync::LazyLock;
 
-use timberline_node::LogLimiter;
+use timberline_service::LogLimiter;
 
 /// Logs a refusal, at most once in ten seconds for each host.
 pub(crate) fn log(host: &str, reason: impl Display) {

@@ -10,9 +10,9 @@ use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
-use timberline_node::{Caller, Flow, Listener, Node, Origin, Phase, Session};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::CallRegistryRequest;
+use timberline_service::{Caller, Flow, Listener, Node, Origin, Phase, Session};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 

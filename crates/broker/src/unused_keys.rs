@@ -1,6 +1,6 @@
 //! Warns of configuration keys that are set, but have no effect without another.
 
-use timberline_node::{WarningSubject, Warnings};
+use timberline_service::{WarningSubject, Warnings};
 
 use crate::config::{AccessMode, BrokerConfig, TlsUse};
 

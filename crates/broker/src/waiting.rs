@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use timberline_node::Lifecycle;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_service::Lifecycle;
 
 use crate::config::AccessMode;
 

@@ -1,8 +1,8 @@
 //! `timberline acl`: manages ACLs.
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-use timberline_client::{Acl, AclOperation, AclResource};
+use timberline_client::v1::{Acl, AclOperation, AclResource};
+use timberline_json as json;
 
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
@@ -162,14 +162,13 @@ impl ChangeArgs {
         let each = |named: &ResourcePattern| {
             let operations = self.operations.0.clone().into_iter();
             let named = named.clone();
-            operations.map(move |operation| Acl {
-                resource: named.kind,
-                name: named.name.clone(),
-                prefix: named.prefix,
-                user: self.name.clone(),
-                host: self.host.clone(),
-                operation,
-                deny: self.deny,
+            operations.map(move |operation| {
+                let acl = Acl {
+                    host: self.host.clone(),
+                    deny: self.deny,
+                    ..Acl::allow(&self.name, operation, named.kind, &named.name)
+                };
+                if named.prefix { acl.prefixed() } else { acl }
             })
         };
         self.resources.iter().flat_map(each).collect()
@@ -178,22 +177,10 @@ impl ChangeArgs {
 
 fn resource_pattern(acl: &Acl) -> ResourcePattern {
     ResourcePattern {
-        kind: acl.resource,
+        kind: acl.resource(),
         name: acl.name.clone(),
-        prefix: acl.prefix,
+        prefix: acl.is_prefixed(),
     }
-}
-
-fn value(acl: &Acl) -> Value {
-    json!({
-        "user": acl.user,
-        "permission": if acl.deny { "deny" } else { "allow" },
-        "operation": acl.operation.as_str(),
-        "resource": acl.resource.as_str(),
-        "name": acl.name,
-        "prefix": acl.prefix,
-        "host": acl.host,
-    })
 }
 
 fn table(acls: &[Acl]) -> String {
@@ -201,7 +188,7 @@ fn table(acls: &[Acl]) -> String {
         vec![
             acl.user.clone(),
             (if acl.deny { "deny" } else { "allow" }).to_owned(),
-            acl.operation.as_str().to_owned(),
+            acl.operation().as_str().to_owned(),
             resource_pattern(acl).to_string(),
             acl.host.clone(),
         ]
@@ -228,9 +215,7 @@ pub(crate) async fn run(args: AclArgs) -> Result<(), Failure> {
 }
 
 fn print_acls(common: &AdminArgs, acls: &[Acl]) -> Result<(), Failure> {
-    print(common.output, &acls.iter().map(value).collect(), || {
-        table(acls)
-    })
+    print(common.output, &json::list(acls), || table(acls))
 }
 
 async fn remove(args: &ChangeArgs) -> Result<(), Failure> {
@@ -240,7 +225,7 @@ async fn remove(args: &ChangeArgs) -> Result<(), Failure> {
         let message = format!(
             "no such ACL: {} {} {}",
             missing.user,
-            missing.operation.as_str(),
+            missing.operation().as_str(),
             resource_pattern(missing)
         );
         return Err(Failure::failed(message).next("List ACLs with `timberline acl list`."));
@@ -260,17 +245,12 @@ async fn explain(args: &ExplainArgs) -> Result<(), Failure> {
             &args.resource.name,
         )
         .await?;
-    let output = json!({
-        "allowed": decision.allowed,
-        "why": decision.why,
-        "rule": decision.acl.as_ref().map(value),
-    });
     let word = if decision.allowed {
         "allowed"
     } else {
         "refused"
     };
-    print(args.common.output, &output, || {
+    print(args.common.output, &json::of(&decision), || {
         format!("{word}: {}\n", printable(&decision.why))
     })?;
     decision.allowed.ok_or_else(|| {

@@ -10,8 +10,10 @@ pub(crate) mod standby;
 pub(crate) mod store;
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-use timberline_client::{BackupReport, PointChoice, Reason, RestorePoint, RestorePoints};
+use serde_json::json;
+use timberline_client::v1::{ListRestorePointsResponse, RestorePoint, VerifyRestorePointResponse};
+use timberline_client::{PointChoice, Reason};
+use timberline_json as json;
 use timberline_tier::backup::{PointId, PointList, PointStatus};
 
 use self::store::StoreArgs;
@@ -113,15 +115,6 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
     }
 }
 
-fn point_value(point: &RestorePoint) -> Value {
-    json!({
-        "number": point.number,
-        "time": show_time(point.time_ms),
-        "time_ms": point.time_ms,
-        "pinned": point.pinned,
-    })
-}
-
 fn point_name(point: &RestorePoint) -> String {
     format!(
         "restore point {} at {}",
@@ -131,7 +124,7 @@ fn point_name(point: &RestorePoint) -> String {
 }
 
 fn show(common: &AdminArgs, done: &str, point: &RestorePoint) -> Result<(), Failure> {
-    print(common.output, &point_value(point), || {
+    print(common.output, &json::of(point), || {
         format!("{done} {}\n", point_name(point))
     })
 }
@@ -154,9 +147,7 @@ async fn create(args: CreateArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
     let point = admin.create_restore_point(args.pin, args.full).await?;
     show(&args.common, "created", &point)?;
-    match point.damage {
- None => Ok(()),
- Some(_) => Err(
+    match point.is_damaged() { false => Ok(()), true => Err(
             Failure::unhealthy("the point lacks objects that the store has lost")
                 .next("The brokers upload again what they still have, so repeat the command. If it fails again, `timberline backup list` names the records; see `timberline explain TierDamaged`.")
                 .reason(Reason::DataDamaged.as_str()),
@@ -165,7 +156,10 @@ async fn create(args: CreateArgs) -> Result<(), Failure> {
 }
 
 /// Selects one of the cluster's points.
-fn select(listed: &RestorePoints, choice: PointChoice) -> Result<RestorePoint, Failure> {
+fn select(
+    listed: &ListRestorePointsResponse,
+    choice: PointChoice,
+) -> Result<RestorePoint, Failure> {
     let points = &listed.points;
     let status = |point: &RestorePoint| PointStatus {
         abandoned_ms: point.abandoned_ms.unwrap_or(0),
@@ -200,15 +194,7 @@ async fn verify(args: VerifyArgs) -> Result<(), Failure> {
             (point, report)
         }
     };
-    let damage = report.damage.iter().map(|damage| {
-        json!({"topic": damage.topic, "partition": damage.partition, "from": damage.from, "to": damage.to, "what": damage.what})
-    });
-    let value = json!({
-        "point": point_value(&point),
-        "objects": report.objects,
-        "bytes": report.bytes,
-        "damage": damage.collect::<Vec<_>>(),
-    });
+    let value = json::merged(json!({"point": json::of(&point)}), json::of(&report));
     print(args.common.output, &value, || report_table(&point, &report))?;
     match report.damage.len() {
         0 => Ok(()),
@@ -218,7 +204,7 @@ async fn verify(args: VerifyArgs) -> Result<(), Failure> {
     }
 }
 
-fn report_table(point: &RestorePoint, report: &BackupReport) -> String {
+fn report_table(point: &RestorePoint, report: &VerifyRestorePointResponse) -> String {
     let checked = format!(
         "{}: {}, {}",
         point_name(point),

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use timberline_client::{Admin, CanStop, Operation, PartitionAtRisk};
+use timberline_client::Admin;
+use timberline_client::v1::{CanStopResponse, Operation, PartitionAtRisk};
+use timberline_json as json;
 
 use crate::cluster::{BrokersArgs, brokers};
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::operation::{Wait, WaitArgs, operation_value, show_operation, text};
+use crate::operation::{Wait, WaitArgs, show_operation, text};
 use crate::output::{columns, print};
 use crate::values::{count, parse_duration};
 
@@ -127,9 +129,7 @@ pub(crate) async fn run(args: BrokerArgs) -> Result<(), Failure> {
         BrokerCommand::Cancel(args) => {
             let admin = args.common.admin().await?;
             let ended = admin.cancel_operation(&args.operation).await?;
-            print(args.common.output, &operation_value(&ended), || {
-                text(&ended)
-            })
+            print(args.common.output, &json::of(&ended), || text(&ended))
         }
     }
 }
@@ -137,9 +137,9 @@ pub(crate) async fn run(args: BrokerArgs) -> Result<(), Failure> {
 async fn undrain(args: BrokerIdArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
     let broker = admin.undrain_broker(args.broker).await?;
-    let value = json!({"id": args.broker, "state": broker.state.as_str()});
+    let value = json!({"id": args.broker, "state": broker.state().as_str()});
     print(args.common.output, &value, || {
-        format!("broker {} is {}\n", args.broker, broker.state.as_str())
+        format!("broker {} is {}\n", args.broker, broker.state().as_str())
     })
 }
 
@@ -163,20 +163,7 @@ async fn can_stop(args: CanStopArgs) -> Result<(), Failure> {
             break response;
         }
     };
-    let at_risk = |risk: &PartitionAtRisk| {
-        json!({
-            "topic": risk.topic,
-            "partition": risk.partition,
-            "left": risk.left,
-            "needed": risk.needed,
-        })
-    };
-    let value = json!({
-        "can_stop": response.can_stop,
-        "at_risk_count": response.at_risk_count,
-        "at_risk": response.at_risk.iter().map(at_risk).collect::<Vec<_>>(),
-    });
-    print(args.common.output, &value, || {
+    print(args.common.output, &json::of(&response), || {
         if response.can_stop {
             return format!("broker {} can stop\n", args.broker);
         }
@@ -203,7 +190,7 @@ async fn can_stop(args: CanStopArgs) -> Result<(), Failure> {
 }
 
 /// Why a broker cannot stop, and what to do about it.
-async fn obstacle(admin: &Admin, broker: i32, response: &CanStop) -> (String, String) {
+async fn obstacle(admin: &Admin, broker: i32, response: &CanStopResponse) -> (String, String) {
     // Report the metadata group separately from topic partitions.
     let metadata = response
         .at_risk
@@ -226,7 +213,7 @@ async fn obstacle(admin: &Admin, broker: i32, response: &CanStop) -> (String, St
     if let Some(risk) = partitions.min_by_key(|risk| risk.needed) {
         cause += &format!(", such as {}/{}", risk.topic, risk.partition);
         let described = admin.describe_topic(&risk.topic).await;
-        if described.is_ok_and(|described| described.topic.replication_factor < 3) {
+        if described.is_ok_and(|described| described.topic().replication_factor < 3) {
             remedy = format!(
                 "Waiting does not help a topic with fewer than three replicas. Run `timberline topic set-replication-factor {} 3 --wait`, or accept that it is unavailable during the restart.",
                 risk.topic
@@ -255,16 +242,16 @@ async fn decommission(args: DecommissionArgs) -> Result<(), Failure> {
 async fn operations(args: ListArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
     let all = admin.list_operations(!args.running).await?;
-    let value = all.iter().map(operation_value).collect();
+    let value = json::list(&all);
     print(args.common.output, &value, || {
         let row = |operation: &Operation| {
             vec![
                 operation.operation_id.clone(),
-                operation.kind.as_str().to_owned(),
+                operation.kind().as_str().to_owned(),
                 operation
                     .broker_id
                     .map_or("-".to_owned(), |id| id.to_string()),
-                operation.state.as_str().to_owned(),
+                operation.state().as_str().to_owned(),
                 format!("{}/{}", operation.done, operation.total),
                 operation.message.clone(),
             ]

@@ -10,14 +10,16 @@ use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use timberline_client::{BrokerInfo, BrokerState, BrokerStatus, ClusterStatus};
+use timberline_client::BrokerInfo;
+use timberline_client::v1::{BrokerState, BrokerStatus, ClusterInfoResponse};
+use timberline_json as json;
 
 use crate::backup::restore;
 use crate::connect::{AdminArgs, ClientArgs};
 use crate::failure::Failure;
-use crate::output::{Format, columns, key_values, print};
+use crate::output::{Format, columns, key_values, or_dash, print};
 use crate::unclean_recovery;
-use crate::values::{show_duration, show_size};
+use crate::values::{millis, show_duration, show_size};
 
 /// Inspect and manage the cluster.
 #[derive(Debug, Args)]
@@ -87,7 +89,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<(), Failure> {
 async fn info(args: InfoArgs) -> Result<(), Failure> {
     let client = args.client.connect().await?;
     let status = client.admin().cluster_info().await?;
-    print(args.output, &info_value(&status), || table(&status))?;
+    print(args.output, &json::cluster(&status), || table(&status))?;
     let read_only: Vec<_> = status
         .brokers
         .iter()
@@ -97,7 +99,7 @@ async fn info(args: InfoArgs) -> Result<(), Failure> {
         None => Ok(()),
         Some(broker) => Err(Failure::unhealthy(format!(
             "broker {} rejects writes until a restart",
-            broker.broker.broker_id
+            broker.broker().broker_id
         ))
         .next("Find the failed sync in the broker's log, check the disk, then restart the broker.")
         .reason(timberline_client::Reason::StoragePoisoned.as_str())),
@@ -117,32 +119,22 @@ pub(crate) async fn brokers(common: &AdminArgs) -> Result<(), Failure> {
         let partitions = topics.as_ref()?.iter().flat_map(|topic| &topic.partitions);
         Some(partitions.filter(|info| info.leader_id == Some(id)).count())
     };
-    let value = cluster.brokers.iter().map(|broker| {
-        json!({
-            "id": broker.broker_id,
-            "rack": broker.rack,
-            "state": broker.state.as_str(),
-            "live": broker.live,
-            "leads": leads(broker.broker_id),
-            "replicas": broker.replicas,
-            "kafka": broker.kafka_address,
-            "grpc": broker.address,
-            "http": broker.http_address,
-            "version": broker.version,
-        })
-    });
+    let value = cluster
+        .brokers
+        .iter()
+        .map(|broker| json::merged(json::of(broker), json!({"leads": leads(broker.broker_id)})));
     print(common.output, &value.collect(), || {
         let row = |broker: &timberline_client::BrokerInfo| {
             vec![
                 broker.broker_id.to_string(),
-                broker.rack.clone().unwrap_or("-".to_owned()),
-                broker.state.as_str().to_owned(),
+                or_dash(&broker.rack),
+                broker.state().as_str().to_owned(),
                 if broker.live { "yes" } else { "NO" }.to_owned(),
                 leads(broker.broker_id).map_or_else(|| "?".to_owned(), |leads| leads.to_string()),
                 broker.replicas.to_string(),
                 broker.address.clone(),
                 broker.version.clone(),
-                broker.kafka_address.clone().unwrap_or("-".to_owned()),
+                or_dash(&broker.kafka_address),
             ]
         };
         let headers = [
@@ -164,15 +156,17 @@ struct Rack<'a> {
     at_risk: i32,
 }
 
-fn racks_of(status: &ClusterStatus) -> Vec<Rack<'_>> {
+fn racks_of<'a>(status: &'a ClusterInfoResponse) -> Vec<Rack<'a>> {
     let mut racks: BTreeMap<Option<&str>, Vec<i32>> = BTreeMap::new();
-    for broker in &status.cluster.brokers {
-        let brokers = racks.entry(broker.rack.as_deref()).or_default();
+    for broker in &status.cluster().brokers {
+        let brokers = racks
+            .entry(Some(broker.rack.as_str()).filter(|rack| !rack.is_empty()))
+            .or_default();
         brokers.push(broker.broker_id);
     }
-    let rack = |(name, brokers): (Option<_>, _)| {
-        let critical = status.critical_racks.iter();
-        let of_rack = critical.filter(|critical| critical.rack.as_deref() == name);
+    let rack = |(name, brokers): (Option<&'a str>, _)| {
+        let critical = status.fragile.iter();
+        let of_rack = critical.filter(|critical| critical.rack == name.unwrap_or_default());
         Rack {
             name,
             brokers,
@@ -218,55 +212,18 @@ async fn racks(common: &AdminArgs) -> Result<(), Failure> {
 }
 
 /// Every broker, with its status if it responded.
-fn states(status: &ClusterStatus) -> impl Iterator<Item = (&BrokerInfo, Option<&BrokerStatus>)> {
-    status.cluster.brokers.iter().map(|broker| {
+fn states(
+    status: &ClusterInfoResponse,
+) -> impl Iterator<Item = (&BrokerInfo, Option<&BrokerStatus>)> {
+    status.cluster().brokers.iter().map(|broker| {
         let mut states = status.brokers.iter();
-        let state = states.find(|state| state.broker.broker_id == broker.broker_id);
+        let state = states.find(|state| state.broker().broker_id == broker.broker_id);
         (broker, state)
     })
 }
 
-/// The JSON output of `cluster info`.
-pub(crate) fn info_value(status: &ClusterStatus) -> Value {
-    let uptime_ms =
-        |state: &BrokerStatus| u64::try_from(state.uptime.as_millis()).unwrap_or(u64::MAX);
-    let brokers: Vec<_> = states(status)
-        .map(|(broker, state)| {
-            json!({
-                "id": broker.broker_id,
-                "rack": broker.rack,
-                "kafka": broker.kafka_address,
-                "grpc": broker.address,
-                "http": broker.http_address,
-                "version": broker.version,
-                "live": broker.live,
-                "state": broker.state.as_str(),
-                "writable": state.map(|state| state.writable),
-                "uptime_ms": state.map(uptime_ms),
-                "log_size_bytes": state.map(|state| state.log_size_bytes),
-                "disk_free_bytes": state.map(|state| state.disk_free_bytes),
-                "disk_total_bytes": state.map(|state| state.disk_total_bytes),
-            })
-        })
-        .collect();
-    json!({
-        "cluster_id": status.cluster.cluster_id,
-        "controller_id": status.cluster.controller_id,
-        "topics": status.topics,
-        "partitions": status.partitions,
-        "leaderless": status.leaderless,
-        "under_replicated": status.under_replicated,
-        "rack_violations": status.rack_violations,
-        "rack_loss_survivable": status.rack_loss_survivable,
-        "feature_level": status.cluster.feature_level,
-        "protocol": status.protocol,
-        "protocol_newest": status.protocol_newest,
-        "brokers": brokers,
-    })
-}
-
 /// Formats the inter-broker protocol version.
-fn protocol(status: &ClusterStatus) -> String {
+fn protocol(status: &ClusterInfoResponse) -> String {
     match (status.protocol, status.protocol_newest) {
         (0, _) => "-".to_owned(),
         (spoken, newest) if spoken < newest => {
@@ -276,17 +233,17 @@ fn protocol(status: &ClusterStatus) -> String {
     }
 }
 
-fn table(status: &ClusterStatus) -> String {
-    let controller = status.cluster.controller_id;
+fn table(status: &ClusterInfoResponse) -> String {
+    let controller = status.cluster().controller_id;
     let head = key_values(&[
-        ("cluster", status.cluster.cluster_id.clone()),
+        ("cluster", status.cluster().cluster_id.clone()),
         (
             "controller",
             controller.map_or("none".to_owned(), |id| format!("broker {id} (*)")),
         ),
         ("topics", status.topics.to_string()),
         ("partitions", status.partitions.to_string()),
-        ("feature level", status.cluster.feature_level.to_string()),
+        ("feature level", status.cluster().feature_level.to_string()),
         ("protocol", protocol(status)),
     ]);
     let rows = states(status)
@@ -303,8 +260,8 @@ fn table(status: &ClusterStatus) -> String {
                 {
                     "FULL"
                 }
-                Some(_) if broker.state == BrokerState::Active => "ok",
-                Some(_) => broker.state.as_str(),
+                Some(_) if broker.state() == BrokerState::Active => "ok",
+                Some(_) => broker.state().as_str(),
                 None if broker.live => "SILENT",
                 None => "AWAY",
             };
@@ -314,7 +271,7 @@ fn table(status: &ClusterStatus) -> String {
             };
             vec![
                 format!("{}{role}", broker.broker_id),
-                broker.rack.clone().unwrap_or("-".to_owned()),
+                or_dash(&broker.rack),
                 broker.address.clone(),
                 condition.to_owned(),
                 cell(&|state| show_size(state.log_size_bytes)),
@@ -323,11 +280,11 @@ fn table(status: &ClusterStatus) -> String {
                     format!("{free} of {}", show_size(state.disk_total_bytes))
                 }),
                 cell(&|state| {
-                    let seconds = std::time::Duration::from_secs(state.uptime.as_secs());
+                    let seconds = std::time::Duration::from_secs(millis(state.uptime_ms).as_secs());
                     show_duration(seconds)
                 }),
                 broker.version.clone(),
-                broker.kafka_address.clone().unwrap_or("-".to_owned()),
+                or_dash(&broker.kafka_address),
             ]
         })
         .collect();

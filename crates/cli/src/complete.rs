@@ -80,7 +80,7 @@ pub(crate) fn groups() -> Vec<CompletionCandidate> {
         .into_iter()
         .map(|group| {
             let help = count(group.members, "member");
-            CompletionCandidate::new(group.group).help(Some(help.into()))
+            CompletionCandidate::new(group.group_id).help(Some(help.into()))
         })
         .collect()
 }
@@ -88,7 +88,10 @@ pub(crate) fn groups() -> Vec<CompletionCandidate> {
 /// Completion candidates for queues.
 pub(crate) fn queues() -> Vec<CompletionCandidate> {
     let listed = query(async |admin| admin.list_queues().await.ok());
-    let groups = listed.into_iter().flat_map(|listed| listed.groups);
+    let groups = listed
+        .into_iter()
+        .flat_map(|listed| listed.queues)
+        .map(|queue| queue.group_id);
     groups.map(CompletionCandidate::new).collect()
 }
 
@@ -98,7 +101,7 @@ pub(crate) fn transactional_ids() -> Vec<CompletionCandidate> {
     let all = listed.map(|listed| listed.transactions).unwrap_or_default();
     all.into_iter()
         .map(|entry| {
-            let phase = entry.phase.as_str();
+            let phase = entry.phase().as_str();
             CompletionCandidate::new(entry.transactional_id).help(Some(phase.into()))
         })
         .collect()

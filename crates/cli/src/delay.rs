@@ -4,14 +4,16 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
-use serde_json::{Value, json};
-use timberline_client::{Admin, ConfigChange, DelayStatus, Reason};
+use serde_json::json;
+use timberline_client::v1::DescribeDelaysResponse;
+use timberline_client::{Admin, ConfigChange, Reason};
+use timberline_json as json;
 
 use crate::complete::topics;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, key_values, print};
-use crate::values::{parse_duration, show_duration, show_time};
+use crate::output::{columns, key_values, present, print};
+use crate::values::{millis, parse_duration, show_duration, show_time};
 
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -75,24 +77,23 @@ pub(crate) async fn run(DelayArgs { command }: DelayArgs) -> Result<(), Failure>
     match command {
         Enable { max_delay, .. } => {
             let found = admin.enable_delays(topic, max_delay).await?;
-            let value = json!({"delay_topic": found.name, "max_delay_ms": found.max_delay.as_millis() as u64, "paused": found.is_paused});
             let state = if found.is_paused {
                 ", which is paused"
             } else {
                 ""
             };
-            print(output, &value, || {
+            print(output, &json::of(&found), || {
                 format!(
                     "{} accepts delays of up to {} through {}{state}\n",
                     found.target,
-                    show_duration(found.max_delay),
+                    show_duration(millis(found.max_delay_ms)),
                     found.name
                 )
             })
         }
         Show { count, .. } => {
             let status = admin.describe_delays(topic, count).await?;
-            print(output, &value(&status), || text(topic, &status))
+            print(output, &json::of(&status), || text(topic, &status))
         }
         Pause(_) | Resume(_) => {
             let is_paused = matches!(command, Pause(_));
@@ -149,51 +150,22 @@ async fn set_paused(admin: &Admin, topic: &str, is_paused: bool) -> Result<Strin
                 return Err(Failure::failed(format!(
                     "the setting is changed, but the leader of {name}/{} has not applied it: {}",
                     at.partition,
-                    at.problem.as_deref().unwrap_or("it is still delivering")
+                    present(&at.problem)
+                        .as_deref()
+                        .unwrap_or("it is still delivering")
                 )));
             }
         }
     }
 }
 
-fn waiting(status: &DelayStatus) -> Option<i64> {
-    let waiting: Option<i64> = status.partitions.iter().map(|at| at.waiting).sum();
-    waiting.filter(|_| status.delay_topic.is_some() || status.other_delay_topics.is_empty())
-}
-
-fn value(status: &DelayStatus) -> Value {
-    let source = status.delay_topic.as_ref();
-    let partitions = status.partitions.iter().map(|at| {
-        json!({
-            "partition": at.partition,
-            "waiting": at.waiting,
-            "next_ms": at.next_ms,
-            "overdue_ms": at.overdue.as_millis() as u64,
-            "problem": at.problem,
-        })
-    });
-    let records = status.records.iter().map(|at| json!({"partition": at.partition, "offset": at.offset, "deliver_at": at.deliver_at_ms}));
-    json!({
-        "delay_ms": status.delay.as_millis() as u64,
-        "withheld": status.withheld,
-        "delay_topic": source.map(|at| &at.name),
-        "other_delay_topics": status.other_delay_topics,
-        "target": source.map(|at| &at.target),
-        "max_delay_ms": source.map(|at| at.max_delay.as_millis() as u64),
-        "paused": source.is_some_and(|at| at.is_paused),
-        "waiting": waiting(status),
-        "partitions": Value::from_iter(partitions),
-        "records": Value::from_iter(records),
-    })
-}
-
-fn text(topic: &str, status: &DelayStatus) -> String {
+fn text(topic: &str, status: &DescribeDelaysResponse) -> String {
     let known =
         |number: Option<i64>| number.map_or("unknown".to_owned(), |number| number.to_string());
     let mut pairs = Vec::new();
-    if !status.delay.is_zero() {
+    if status.delay_ms != 0 {
         pairs.extend([
-            ("delay", show_duration(status.delay)),
+            ("delay", show_duration(millis(status.delay_ms))),
             ("withheld offsets", known(status.withheld)),
         ]);
     }
@@ -213,13 +185,13 @@ fn text(topic: &str, status: &DelayStatus) -> String {
             source.name.clone() + if source.is_paused { " (paused)" } else { "" },
         ),
         ("target", source.target.clone()),
-        ("longest delay", show_duration(source.max_delay)),
-        ("waiting", known(waiting(status))),
+        ("longest delay", show_duration(millis(source.max_delay_ms))),
+        ("waiting", known(status.waiting())),
     ]);
     pairs.extend(status.partitions.iter().filter_map(|at| {
         Some((
             "problem",
-            format!("partition {}: {}", at.partition, at.problem.as_ref()?),
+            format!("partition {}: {}", at.partition, present(&at.problem)?),
         ))
     }));
     let Some(first) = status.records.first() else {

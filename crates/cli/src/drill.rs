@@ -1,27 +1,20 @@
 //! `timberline drill`.
 
-mod damage;
-mod group;
-mod metadata;
-mod queue;
 mod report;
 mod restore;
 mod slow_link;
-mod soak;
-mod transactions;
 mod unclean_recovery;
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use tempfile::TempDir;
 use timberline_workload::ClusterOptions;
-use timberline_workload::drill::rebuild::{self, RebuildEvent, RebuildOptions, RebuildScenario};
 use timberline_workload::drill::{self, DrillEvent, DrillKind, DrillOptions};
 
-use self::report::{failure_counts, format_event, format_rebuild_event, rebuild_summary, summary};
+use self::report::{failure_counts, format_event, summary};
 use crate::failure::Failure;
 use crate::output::{Format, print};
 use crate::signals::until_signal;
@@ -34,7 +27,7 @@ use crate::values::{parse_duration, parse_size};
 /// code 1 if any record is lost, duplicated or failed.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  timberline drill leader-kill --times 20\n  timberline drill leader-kill --times 200 --partitions 30 --rate 3000 -o json\n  timberline drill leader-kill --times 20 --client 'python3 client.py'\n  timberline drill handoff --times 6\n  timberline drill transfer --times 6 --kill\n  timberline drill roll --times 3 --gap-max 300ms\n  timberline drill roll --times 1 --from ./timberline-old\n  timberline drill rack-loss --times 3 --brokers 6 --racks a,b,c\n  timberline drill disk-loss --times 20\n  timberline drill resize --times 4 --partitions 12\n  timberline drill rebuild --size 2GiB --rate 10MB\n  timberline drill force-recover --of cluster\n  timberline drill metadata --times 20\n  timberline drill damage --times 20\n  timberline drill slow-link --mbit 300 --round-trip 30ms\n  timberline drill soak --days 365\n  timberline drill transactions --times 20\n  timberline drill queue --times 20\n  timberline drill restore --times 5\n  timberline drill regions --times 4\n  timberline drill group-join --consumers 10 --partitions 900\n\nA gap is the longest time between two acknowledgements for one partition within a repetition. With R records per second\nover P partitions, gaps shorter than P/R seconds cannot be detected."
+    after_help = "Examples:\n  timberline drill leader-kill --times 20\n  timberline drill leader-kill --times 200 --partitions 30 --rate 3000 -o json\n  timberline drill leader-kill --times 20 --client 'python3 client.py'\n  timberline drill handoff --times 6\n  timberline drill transfer --times 6 --kill\n  timberline drill roll --times 3 --gap-max 300ms\n  timberline drill roll --times 1 --from ./timberline-old\n  timberline drill rack-loss --times 3 --brokers 6 --racks a,b,c\n  timberline drill disk-loss --times 20\n  timberline drill resize --times 4 --partitions 12\n  timberline drill force-recover --of cluster\n  timberline drill slow-link --mbit 300 --round-trip 30ms\n  timberline drill restore --times 5\n  timberline drill regions --times 4\n\nA gap is the longest time between two acknowledgements for one partition within a repetition. With R records per second\nover P partitions, gaps shorter than P/R seconds cannot be detected."
 )]
 pub(crate) struct DrillArgs {
     #[command(subcommand)]
@@ -62,61 +55,10 @@ enum DrillCommand {
     /// Add two brokers, move replicas to them and remove two, alternating between old and new
     /// brokers.
     Resize(LoadArgs),
-    Rebuild(RebuildArgs),
     ForceRecover(unclean_recovery::ForceRecoverArgs),
-    Metadata(metadata::MetadataArgs),
-    Damage(damage::DamageArgs),
     SlowLink(slow_link::SlowLinkArgs),
-    Soak(soak::SoakArgs),
-    Transactions(transactions::TransactionsArgs),
-    Queue(queue::QueueArgs),
     Restore(restore::RestoreArgs),
     Regions(restore::RegionsArgs),
-    GroupJoin(group::JoinArgs),
-    GroupKill(group::KillArgs),
-    CoordinatorKill(group::CoordinatorArgs),
-}
-
-/// Rebuild a replica under load and measure the speed and the effect on producers.
-///
-/// Writes a log and trims its beginning. Measures a load before and while a replica is rebuilt on
-/// an empty disk or a new broker. The new replica then becomes leader and all records are read from
-/// it. Latency is measured from each record's scheduled send time.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline drill rebuild --size 2GiB --rate 10MB
-  timberline drill rebuild --size 2GiB --rate 10MB --by new-broker --trimmed 0")]
-struct RebuildArgs {
-    /// Size of the log to rebuild.
-    #[arg(short, long, default_value = "256MiB", value_parser = parse_size, value_name = "SIZE")]
-    size: usize,
-    /// Additional bytes to write first and then trim.
-    #[arg(long, default_value = "64MiB", value_parser = parse_size, value_name = "SIZE")]
-    trimmed: usize,
-    /// Load in bytes per second.
-    #[arg(short, long, default_value = "10MB", value_parser = parse_size, value_name = "SIZE")]
-    rate: usize,
-    /// Size of each value.
-    #[arg(long, default_value = "1KiB", value_parser = parse_size, value_name = "SIZE")]
-    record_size: usize,
-    /// Duration of the baseline measurement.
-    #[arg(long, default_value = "20s", value_parser = parse_duration, value_name = "TIME")]
-    before: Duration,
-    /// The cause of the rebuild.
-    #[arg(long, value_enum, default_value_t)]
-    by: RebuildCause,
-    #[command(flatten)]
-    place: CommonArgs,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum RebuildCause {
-    /// A broker restarts with an empty disk.
-    #[default]
-    LostDisk,
-    /// A broker joins and takes the replica over.
-    NewBroker,
 }
 
 #[derive(Debug, Args)]
@@ -251,19 +193,10 @@ pub(crate) async fn run(args: DrillArgs) -> Result<(), Failure> {
             run_drill(DrillKind::DiskLoss, args.load, extra).await
         }
         DrillCommand::Resize(args) => run_drill(DrillKind::Resize, args, PLAIN).await,
-        DrillCommand::Rebuild(args) => rebuild(args).await,
         DrillCommand::ForceRecover(args) => unclean_recovery::force_recover(args).await,
-        DrillCommand::Metadata(args) => metadata::run(args).await,
-        DrillCommand::Damage(args) => damage::run(args).await,
         DrillCommand::SlowLink(args) => slow_link::run(args).await,
-        DrillCommand::Soak(args) => soak::run(args).await,
-        DrillCommand::Queue(args) => queue::run(args).await,
-        DrillCommand::Transactions(args) => transactions::run(args).await,
         DrillCommand::Restore(args) => restore::run(args).await,
         DrillCommand::Regions(args) => restore::run_regions(args).await,
-        DrillCommand::GroupJoin(args) => group::join(args).await,
-        DrillCommand::GroupKill(args) => group::kill(args).await,
-        DrillCommand::CoordinatorKill(args) => group::coordinator(args).await,
     }
 }
 
@@ -316,37 +249,6 @@ async fn run_drill(kind: DrillKind, args: LoadArgs, extra: ExtraOptions) -> Resu
             }
             _ => Ok(()),
         };
-    }
-    let cause = match &report.failure {
-        Some(failure) => failure.clone(),
-        None => failure_counts(report.lost, report.duplicated, report.errors),
-    };
-    Err(drill_dir.keep_for(Failure::failed(cause)))
-}
-
-async fn rebuild(args: RebuildArgs) -> Result<(), Failure> {
-    let drill_dir = DrillDir::new(args.place.dir.clone())?;
-    let output = args.place.output;
-    let options = RebuildOptions {
-        cluster: args.place.cluster(drill_dir.path())?,
-        scenario: match args.by {
-            RebuildCause::LostDisk => RebuildScenario::LostDisk,
-            RebuildCause::NewBroker => RebuildScenario::NewBroker,
-        },
-        size: args.size as u64,
-        trimmed: args.trimmed as u64,
-        rate: args.rate as f64,
-        record_size: args.record_size,
-        before: args.before,
-    };
-    let progress = |event: RebuildEvent| print_progress(&format_rebuild_event(&event));
-    let report = match until_signal(rebuild::run(&options, Box::new(progress))).await? {
-        Ok(report) => report,
-        Err(error) => return Err(drill_dir.keep_for(error.into())),
-    };
-    show(output, &report, || rebuild_summary(&report))?;
-    if report.is_clean() {
-        return Ok(());
     }
     let cause = match &report.failure {
         Some(failure) => failure.clone(),

@@ -12,17 +12,16 @@ use std::collections::BTreeMap;
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 use futures::{StreamExt, stream};
-use serde_json::{Value, json};
-use timberline_client::{
-    GroupDescription, GroupMember, GroupPartition, GroupSummary, TopicPartition,
-};
+use timberline_client::v1::GroupSummary;
+use timberline_client::v1::{DescribeGroupResponse, GroupMember, GroupPartition, TopicPartitions};
+use timberline_json as json;
 
 use self::lag::{known_lag, lag_table, lags_in, missing_topics, total_lag};
 pub(crate) use self::offsets::print_reset;
 use crate::complete::groups;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, key_values, print};
+use crate::output::{columns, key_values, or_dash, print};
 use crate::waiting::transaction_note;
 
 /// The number of groups that a wide listing describes at a time.
@@ -100,26 +99,16 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
         .groups
         .iter()
         .filter(|_| wide)
-        .map(|group| total_lag(&admin, &group.group));
+        .map(|group| total_lag(&admin, &group.group_id));
     let lags: Vec<_> = stream::iter(lags)
         .buffered(CONCURRENT_DESCRIBES)
         .collect()
         .await;
-    let value = |group: &GroupSummary| {
-        json!({
-            "group": group.group,
-            "state": group.state.as_str(),
-            "assignor": group.assignor,
-            "members": group.members,
-            "coordinator": group.coordinator_id,
-        })
-    };
-    let values = listed.groups.iter().map(value).collect();
-    print(args.common.output, &values, || {
+    print(args.common.output, &json::list(&listed.groups), || {
         let row = |group: &GroupSummary| {
             vec![
-                group.group.clone(),
-                group.state.as_str().to_owned(),
+                group.group_id.clone(),
+                group.state().as_str().to_owned(),
                 group.members.to_string(),
                 group.assignor.clone(),
                 group.coordinator_id.to_string(),
@@ -140,70 +129,17 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
     }
 }
 
-fn partition_value(entry: &GroupPartition) -> Value {
-    let mut value = json!({
-        "topic": entry.topic,
-        "partition": entry.partition,
-        "member": entry.member_id,
-        "committed": entry.committed,
-        "committed_at_ms": entry.committed_at_ms,
-        "metadata": entry.metadata,
-        "log_start": entry.log_start,
-        "end": entry.end,
-        "lag": entry.lag,
-        "lag_ms": entry.lag_time.map(|time| time.as_millis() as u64),
-    });
-    if let Some(error) = &entry.error {
-        value["error"] = error.message.as_str().into();
-        value["reason"] = error.reason.map(|reason| reason.as_str()).into();
-    }
-    value
-}
-
-fn by_topic(parts: &[TopicPartition]) -> BTreeMap<&str, Vec<i32>> {
-    let mut topics: BTreeMap<&str, Vec<i32>> = BTreeMap::new();
+/// Formats partitions as ranges, such as `orders 0-3,7`.
+fn ranges(parts: &[TopicPartitions]) -> String {
+    let mut by_topic = BTreeMap::<&str, Vec<i32>>::new();
     for entry in parts {
-        topics
+        by_topic
             .entry(&entry.topic)
             .or_default()
-            .push(entry.partition);
+            .extend(&entry.partitions);
     }
-    topics
-}
-
-fn member_value(member: &GroupMember) -> Value {
-    json!({
-        "member": member.member_id,
-        "instance": member.instance_id,
-        "client": member.client_id,
-        "address": member.client_address,
-        "rack": member.rack,
-        "epoch": member.epoch,
-        "connected": member.connected,
-        "session_timeout_ms": member.session_timeout.as_millis() as u64,
-        "topics": member.topics,
-        "topic_pattern": member.topic_pattern,
-        "assigned": by_topic(&member.assigned),
-        "target": by_topic(&member.target),
-    })
-}
-
-/// The JSON output of `group describe`.
-pub(crate) fn group_value(group: &GroupDescription) -> Value {
-    json!({
-        "group": group.group,
-        "state": group.state.as_str(),
-        "assignor": group.assignor,
-        "epoch": group.epoch,
-        "coordinator": group.coordinator_id,
-        "members": group.members.iter().map(member_value).collect::<Vec<_>>(),
-        "partitions": group.partitions.iter().map(partition_value).collect::<Vec<_>>(),
-    })
-}
-
-/// Formats partitions as ranges, such as `orders 0-3,7`.
-fn ranges(parts: &[TopicPartition]) -> String {
-    let topics = by_topic(parts).into_iter().map(|(topic, mut numbers)| {
+    by_topic.retain(|_, numbers| !numbers.is_empty());
+    let topics = by_topic.into_iter().map(|(topic, mut numbers)| {
         numbers.sort_unstable();
         let mut runs: Vec<(i32, i32)> = Vec::new();
         for number in numbers {
@@ -229,16 +165,16 @@ async fn describe(args: DescribeArgs) -> Result<(), Failure> {
         lags_in(&group, topic, number)
     })
     .await;
-    print(args.common.output, &group_value(&group), || {
+    print(args.common.output, &json::of(&group), || {
         group_text(&group, wide) + &note
     })
 }
 
-fn group_text(group: &GroupDescription, wide: bool) -> String {
+fn group_text(group: &DescribeGroupResponse, wide: bool) -> String {
     let (lag, unknown) = known_lag(group.partitions.iter(), missing_topics(group));
     let mut text = key_values(&[
-        ("group", group.group.clone()),
-        ("state", group.state.as_str().to_owned()),
+        ("group", group.group_id.clone()),
+        ("state", group.state().as_str().to_owned()),
         ("assignor", group.assignor.clone()),
         ("coordinator", format!("broker {}", group.coordinator_id)),
         ("members", group.members.len().to_string()),
@@ -254,7 +190,6 @@ fn group_text(group: &GroupDescription, wide: bool) -> String {
             headers.extend(["INSTANCE", "RACK", "EPOCH", "IS TO HOLD"]);
         }
         let row = |member: &GroupMember| {
-            let or_none = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
             let mut row = vec![
                 member.member_id.clone(),
                 member.client_id.clone(),
@@ -264,9 +199,9 @@ fn group_text(group: &GroupDescription, wide: bool) -> String {
             ];
             if wide {
                 row.extend([
-                    or_none(&member.instance_id),
-                    or_none(&member.rack),
-                    member.epoch.to_string(),
+                    or_dash(member.instance_id()),
+                    or_dash(&member.rack),
+                    member.member_epoch.to_string(),
                     ranges(&member.target),
                 ]);
             }
@@ -286,36 +221,17 @@ fn group_text(group: &GroupDescription, wide: bool) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
     fn partitions_are_formatted_as_ranges() {
-        let parts = |topic: &str, numbers: &[i32]| {
-            let entry = |number: &i32| TopicPartition::new(topic, *number);
-            numbers.iter().map(entry).collect::<Vec<_>>()
+        let of = |topic: &str, numbers: &[i32]| TopicPartitions {
+            topic: topic.to_owned(),
+            partitions: numbers.to_vec(),
+            ..TopicPartitions::default()
         };
-        let mut all = parts("orders", &[7, 0, 1, 2, 9, 8]);
-        all.extend(parts("audit", &[4]));
+        let all = [of("orders", &[7, 0, 1, 2, 9, 8]), of("audit", &[4])];
         assert_eq!(ranges(&all), "audit 4  orders 0-2,7-9");
         assert_eq!(ranges(&[]), "");
-    }
-
-    #[test]
-    fn a_partition_in_json() {
-        let entry = GroupPartition {
-            topic: "orders".to_owned(),
-            partition: 3,
-            committed: Some(5),
-            end: Some(9),
-            lag: Some(4),
-            lag_time: Some(Duration::from_millis(1500)),
-            ..GroupPartition::default()
-        };
-        let value = partition_value(&entry);
-        assert_eq!((&value["lag"], &value["lag_ms"]), (&4.into(), &1500.into()));
-        assert_eq!(value["member"], Value::Null);
-        assert!(value.get("error").is_none());
     }
 }

@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn settings_name_existing_keys_and_the_manual_lists_the_translated_ones() {
-        let manual = include_str!("../../../docs/reference/kafka-image.md");
+        let manual = include_str!("../../../docs/migrating/kafka-image.md");
         for (name, key, _) in EQUIVALENTS {
             assert!(explain(name).unwrap().contains(key), "{name}");
             assert!(

@@ -7,8 +7,10 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use serde_json::{Value, json};
-use timberline_client::{Admin, Error, Operation, OperationState};
+use serde_json::json;
+use timberline_client::v1::{Operation, OperationState};
+use timberline_client::{Admin, Error};
+use timberline_json as json;
 
 use crate::failure::{Failure, cause_of};
 use crate::output::{Format, key_values, print, printable};
@@ -99,7 +101,7 @@ impl WaitArgs {
         let Some(mut wait) = self.begin() else {
             return Ok(operation);
         };
-        while operation.state == OperationState::Running {
+        while operation.state() == OperationState::Running {
             wait.pause(progress(&operation)).await?;
             operation = wait
                 .poll(async || admin.operation(&operation.operation_id).await)
@@ -120,40 +122,24 @@ pub(crate) fn progress(operation: &Operation) -> String {
 /// Fails unless the operation is running or done.
 pub(crate) fn check_outcome(operation: &Operation) -> Result<(), Failure> {
     if matches!(
-        operation.state,
+        operation.state(),
         OperationState::Running | OperationState::Done
     ) {
         return Ok(());
     }
     let cause = format!(
         "the operation has ended as {}: {}",
-        operation.state.as_str(),
+        operation.state().as_str(),
         operation.message
     );
     Err(Failure::failed(cause.trim_end_matches([':', ' '])))
 }
 
-pub(crate) fn operation_value(operation: &Operation) -> Value {
-    json!({
-        "id": operation.operation_id,
-        "kind": operation.kind.as_str(),
-        "state": operation.state.as_str(),
-        "broker": operation.broker_id,
-        "topic_id": operation.topic_id.map(|topic| topic.to_string()),
-        "partition": operation.partition,
-        "done": operation.done,
-        "total": operation.total,
-        "started_at_ms": operation.started_at_ms,
-        "ended_at_ms": operation.ended_at_ms,
-        "message": operation.message,
-    })
-}
-
 pub(crate) fn text(operation: &Operation) -> String {
     key_values(&[
         ("operation", operation.operation_id.clone()),
-        ("kind", operation.kind.as_str().to_owned()),
-        ("state", operation.state.as_str().to_owned()),
+        ("kind", operation.kind().as_str().to_owned()),
+        ("state", operation.state().as_str().to_owned()),
         ("done", format!("{} of {}", operation.done, operation.total)),
         ("message", operation.message.clone()),
     ])
@@ -172,29 +158,6 @@ pub(crate) async fn show_operation(
         });
     };
     let operation = waiting.wait(admin, begun).await?;
-    print(output, &operation_value(&operation), || text(&operation))?;
+    print(output, &json::of(&operation), || text(&operation))?;
     check_outcome(&operation)
-}
-
-#[cfg(test)]
-mod tests {
-    use timberline_client::OperationKind;
-
-    use super::*;
-
-    #[test]
-    fn an_operation_in_json() {
-        let operation = Operation {
-            kind: OperationKind::Drain,
-            state: OperationState::Running,
-            broker_id: Some(2),
-            total: 7,
-            ..Operation::default()
-        };
-        let value = operation_value(&operation);
-        assert_eq!(value["kind"], "drain");
-        assert_eq!(value["state"], "running");
-        assert_eq!((&value["done"], &value["total"]), (&0.into(), &7.into()));
-        assert_eq!(value["ended_at_ms"], Value::Null);
-    }
 }

@@ -149,16 +149,18 @@ pub(crate) fn shell_word(name: &str) -> String {
     shlex::try_quote(name).unwrap_or_default().into_owned()
 }
 
-pub(crate) fn warn(message: &str) {
-    let _ = writeln!(std::io::stderr(), "warning: {}", printable(message));
+/// A field that is empty if it has no value.
+pub(crate) fn present(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
 }
 
-/// A key as text. Bytes that are not UTF-8 are escaped.
-pub(crate) fn key_text(key: &[u8]) -> String {
-    let chunks = key.utf8_chunks();
-    chunks
-        .map(|chunk| format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii()))
-        .collect()
+/// A table's cell for such a field.
+pub(crate) fn or_dash(text: &str) -> String {
+    present(text).unwrap_or_else(|| "-".to_owned())
+}
+
+pub(crate) fn warn(message: &str) {
+    let _ = writeln!(std::io::stderr(), "warning: {}", printable(message));
 }
 
 #[cfg(test)]

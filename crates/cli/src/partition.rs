@@ -4,12 +4,13 @@ use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 use serde_json::{Value, json};
 use timberline_client::{Admin, PartitionInfo, Reason};
+use timberline_json as json;
 
 use crate::complete::topics;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::operation::{WaitArgs, check_outcome, operation_value, show_operation};
-use crate::output::{columns, print, warn};
+use crate::operation::{WaitArgs, check_outcome, show_operation};
+use crate::output::{columns, present, print, warn};
 use crate::{estimate, unclean_recovery};
 
 /// List partitions, move replicas and transfer leadership.
@@ -125,17 +126,7 @@ pub(crate) fn brokers(ids: &[i32]) -> String {
 
 /// The JSON for one partition in the output of `partition list`.
 pub(crate) fn value(topic: &str, info: &PartitionInfo) -> Value {
-    json!({
-        "topic": topic,
-        "partition": info.partition,
-        "leader": info.leader_id,
-        "leader_epoch": info.leader_epoch,
-        "replicas": info.replicas,
-        "in_sync": info.in_sync,
-        "offline": info.offline,
-        "adding": info.adding,
-        "removing": info.removing,
-    })
+    json::merged(json!({"topic": topic}), json::of(info))
 }
 
 async fn list(args: ListArgs) -> Result<(), Failure> {
@@ -225,38 +216,28 @@ async fn balance(args: BalanceArgs) -> Result<(), Failure> {
             format!("continuous balancing is {state}\n")
         });
     }
-    let plan = admin.balance(args.dry_run).await?;
-    let (moves, effect) = (plan.moves, plan.estimate.as_ref());
-    let waited = match plan.operation {
-        Some(operation) => Some(args.waiting.wait(&admin, operation).await?),
-        None => None,
-    };
-    let moved = moves.iter().map(|moved| {
-        json!({"topic": moved.topic, "partition": moved.partition, "from": moved.from, "to": moved.to})
-    });
-    let value = json!({
-        "operation": waited.as_ref().map(operation_value),
-        "moves": moved.collect::<Vec<_>>(),
-        "estimate": effect.map(estimate::value),
-        "continuous": plan.is_continuous,
-        "obstacle": plan.obstacle,
-    });
+    let mut plan = admin.balance(args.dry_run).await?;
+    if let Some(operation) = plan.operation.take() {
+        plan.operation = Some(args.waiting.wait(&admin, operation).await?);
+    }
+    let (moves, effect, waited) = (&plan.moves, plan.estimate.as_ref(), &plan.operation);
+    let (value, obstacle) = (json::of(&plan), present(&plan.obstacle));
     print(args.common.output, &value, || {
         let mut details = String::new();
         if args.dry_run {
             details = estimate::text(effect);
         }
-        if plan.is_continuous {
+        if plan.continuous {
             details += "\ncontinuous balancing is on\n";
         }
         if let Some(operation) = &waited {
             details += &format!(
                 "\noperation {} is {}\n",
                 operation.operation_id,
-                operation.state.as_str()
+                operation.state().as_str()
             );
         }
-        if let Some(obstacle) = plan.obstacle.as_ref().filter(|_| moves.is_empty()) {
+        if let Some(obstacle) = obstacle.as_ref().filter(|_| moves.is_empty()) {
             return format!("no move could be planned, because {obstacle}\n{details}");
         }
         if moves.is_empty() {
@@ -264,7 +245,7 @@ async fn balance(args: BalanceArgs) -> Result<(), Failure> {
                 "replicas are already balanced, as far as their sizes, the racks and free space allow\n{details}"
             );
         }
-        let row = |moved: &timberline_client::ReplicaMove| {
+        let row = |moved: &timberline_client::v1::ReplicaMove| {
             vec![
                 moved.topic.clone(),
                 moved.partition.to_string(),
@@ -275,7 +256,7 @@ async fn balance(args: BalanceArgs) -> Result<(), Failure> {
         let headers = ["TOPIC", "PARTITION", "FROM", "TO"];
         columns(&headers, &headers[1..], moves.iter().map(row).collect()) + &details
     })?;
-    match (&waited, &plan.obstacle) {
+    match (waited, obstacle) {
         (Some(operation), _) => check_outcome(operation),
         (None, Some(obstacle)) => {
             warn(&format!(
@@ -289,29 +270,19 @@ async fn balance(args: BalanceArgs) -> Result<(), Failure> {
 
 async fn balance_leaders(admin: &Admin, args: &BalanceArgs) -> Result<(), Failure> {
     let moves = admin.elect_preferred(None, args.dry_run).await?;
-    let value = moves.iter().map(|moved| {
-        json!({
-            "topic": moved.topic,
-            "partition": moved.partition,
-            "from": moved.from,
-            "to": moved.to,
-            "error": moved.error.as_ref().map(|error| &error.message),
-        })
-    });
-    print(args.common.output, &value.collect(), || {
+    print(args.common.output, &json::list(&moves), || {
         if moves.is_empty() {
             return "all partitions have their preferred leader\n".to_owned();
         }
-        let row = |moved: &timberline_client::LeaderMove| {
+        let row = |moved: &timberline_client::v1::LeaderMove| {
             vec![
                 moved.topic.clone(),
                 moved.partition.to_string(),
                 moved.from.to_string(),
                 moved.to.to_string(),
-                moved
-                    .error
-                    .as_ref()
-                    .map_or(String::new(), ToString::to_string),
+                moved.error.as_ref().map_or(String::new(), |error| {
+                    timberline_client::ApiError::from_item(error).to_string()
+                }),
             ]
         };
         let headers = ["TOPIC", "PARTITION", "FROM", "TO", "ERROR"];

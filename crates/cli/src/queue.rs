@@ -16,8 +16,9 @@ use std::collections::BTreeSet;
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 use serde_json::json;
+use timberline_client::v1::QueuePartition;
 use timberline_client::{
-    Admin, ConfigChange, ConfigSource, Error, PointChoice, QueuePartition, Reason, ResetTarget,
+    Admin, ConfigChange, ConfigSource, Error, PointChoice, Reason, ResetTarget,
 };
 
 pub(crate) use self::command::supervise;
@@ -271,7 +272,7 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     let mut settings = Vec::new();
     if args.topic.is_none() {
         let entries = admin.describe_queue_config(queue).await?.into_iter();
-        let explicit = entries.filter(|entry| entry.source == ConfigSource::Topic);
+        let explicit = entries.filter(|entry| entry.source() == ConfigSource::Topic);
         settings.extend(explicit.map(|entry| ConfigChange::reset(entry.key)));
     }
     let existed = match admin.delete_queue(queue, args.topic.as_slice()).await {

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-use timberline_client::Quota;
+use timberline_client::v1::Quota;
+use timberline_json as json;
 
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
@@ -87,16 +87,6 @@ impl EntityArgs {
     }
 }
 
-fn value(quota: &Quota) -> Value {
-    json!({
-        "user": quota.user,
-        "client_id": quota.client_id,
-        "produce_bytes_per_second": quota.produce_bytes,
-        "consume_bytes_per_second": quota.consume_bytes,
-        "request_micros_per_second": quota.request_time.map(|time| time.as_micros() as u64),
-    })
-}
-
 fn table(all: &[Quota]) -> String {
     let name = |name: &Option<String>| name.clone().unwrap_or_else(|| "-".to_owned());
     let rate = |rate: Option<u64>| rate.map_or_else(|| "-".to_owned(), |rate| rate.to_string());
@@ -106,7 +96,7 @@ fn table(all: &[Quota]) -> String {
             name(&quota.client_id),
             rate(quota.produce_bytes),
             rate(quota.consume_bytes),
-            rate(quota.request_time.map(|time| time.as_millis() as u64)),
+            rate(quota.request_micros.map(|micros| micros / 1000)),
         ]
     };
     let headers = [
@@ -125,7 +115,7 @@ pub(crate) async fn run(args: QuotaArgs) -> Result<(), Failure> {
             let quota = Quota {
                 produce_bytes: args.produce.map(|size| size as u64),
                 consume_bytes: args.consume.map(|size| size as u64),
-                request_time: args.requests,
+                request_micros: args.requests.map(|time| time.as_micros() as u64),
                 ..args.of.quota()
             };
             (args.common, quota, true, args.prepare)
@@ -133,8 +123,7 @@ pub(crate) async fn run(args: QuotaArgs) -> Result<(), Failure> {
         QuotaCommand::Remove(args) => (args.common, args.of.quota(), false, false),
         QuotaCommand::List(args) => {
             let all = args.common.admin().await?.list_quotas().await?;
-            let values: Vec<Value> = all.iter().map(value).collect();
-            return print(args.common.output, &values.into(), || table(&all));
+            return print(args.common.output, &json::list(&all), || table(&all));
         }
     };
     let admin = common.admin().await?.preparing_access(prepares);
@@ -144,11 +133,11 @@ pub(crate) async fn run(args: QuotaArgs) -> Result<(), Failure> {
         if let Some(known) = known.find(|entry| entry.has_entity_of(&quota)) {
             quota.produce_bytes = quota.produce_bytes.or(known.produce_bytes);
             quota.consume_bytes = quota.consume_bytes.or(known.consume_bytes);
-            quota.request_time = quota.request_time.or(known.request_time);
+            quota.request_micros = quota.request_micros.or(known.request_micros);
         }
     }
     admin.set_quota(&quota).await?;
-    print(common.output, &value(&quota), || {
+    print(common.output, &json::of(&quota), || {
         table(std::slice::from_ref(&quota))
     })
 }

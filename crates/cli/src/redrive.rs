@@ -7,12 +7,14 @@ use std::os::unix::ffi::OsStringExt;
 use clap::Args;
 use clap_complete::ArgValueCandidates;
 use serde_json::json;
-use timberline_client::{DeadLetter, Error, MissingOriginal, Reason, Redrive, RedriveOptions};
+use timberline_client::v1::{DeadLetterSummary, MissingOriginal};
+use timberline_client::{Error, Reason, Redrive, RedriveOptions};
+use timberline_json as json;
 
 use crate::complete::{groups, queues, topics};
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, key_text, print, printable, warn};
+use crate::output::{columns, print, printable, warn};
 use crate::values::{count, parse_instant, show_time};
 
 /// Return dead letters to the queue, with no attempts used.
@@ -121,20 +123,10 @@ fn print_selection(
     (noun, name): (&str, &str),
     found: &Redrive,
 ) -> Result<(), Failure> {
-    let letters = found.selected.iter().map(|letter| {
-        json!({
-            "topic": letter.topic,
-            "partition": letter.partition,
-            "offset": letter.offset,
-            "key": letter.key.as_deref().map(key_text),
-            "reason": letter.reason,
-            "timestamp_ms": letter.timestamp_ms,
-        })
-    });
     let value =
-        json!({noun: name, "matched": found.matched, "dead_letters": Vec::from_iter(letters)});
+        json!({noun: name, "matched": found.matched, "dead_letters": json::list(&found.selected)});
     print(args.common.output, &value, || {
-        let row = |letter: &DeadLetter| {
+        let row = |letter: &DeadLetterSummary| {
             vec![
                 printable(&letter.topic),
                 letter.partition.to_string(),
@@ -142,7 +134,7 @@ fn print_selection(
                 letter
                     .key
                     .as_deref()
-                    .map_or("-".to_owned(), |key| printable(&key_text(key))),
+                    .map_or("-".to_owned(), |key| printable(&json::key_text(key))),
                 show_time(letter.timestamp_ms),
                 printable(&letter.reason),
             ]

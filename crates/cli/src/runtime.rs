@@ -9,7 +9,10 @@ use timberline_storage::free_memory;
 
 use crate::failure::Failure;
 
-/// mimalloc is faster than the system allocator for many short-lived allocations (ADR 0039).
+/// mimalloc is faster than the system allocator for many short-lived allocations.
+///
+/// Taking medium-sized blocks from glibc would save a few megabytes, but needs `unsafe` code, and
+/// trimming its heap causes page faults under load.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 

@@ -6,20 +6,22 @@ mod replicas;
 mod show;
 mod skip_lost;
 mod tier;
+mod trim;
 
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use serde_json::{Value, json};
-use timberline_client::{
-    Admin, NewTopic, Reason, TopicChange, TopicInfo, TopicPreview, TrimTarget,
-};
+use timberline_client::v1::TopicPreview;
+use timberline_client::{Admin, NewTopic, Reason, TopicChange, TopicInfo};
+use timberline_json as json;
 
 use self::batch::{Report, confirm_all, for_each};
 pub(crate) use self::changes::Changes;
-pub(crate) use self::show::{config_table, config_value};
+pub(crate) use self::show::config_table;
 use self::show::{description_table, description_value};
+use self::trim::{TrimArgs, trim};
 use crate::backup::restore;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
@@ -143,35 +145,6 @@ struct AddPartitionsArgs {
     common: AdminArgs,
 }
 
-/// Permanently delete the records before an offset, or all records.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline topic trim orders --partition 3 --before 150000
-  timberline topic trim orders --all --yes")]
-#[command(group = clap::ArgGroup::new("where").required(true).args(["before", "all"]))]
-struct TrimArgs {
-    #[command(flatten)]
-    topics: Topics,
-    /// Trim only these partitions, separated by commas [default: all].
-    #[arg(long = "partition", value_name = "N,…", value_delimiter = ',')]
-    partitions: Vec<i32>,
-    /// The first offset to keep.
-    #[arg(long, value_name = "OFFSET", value_parser = clap::value_parser!(i64).range(0..))]
-    before: Option<i64>,
-    /// Delete all existing records.
-    #[arg(long)]
-    all: bool,
-    /// Validate without making changes.
-    #[arg(long)]
-    dry_run: bool,
-    /// Skip the confirmation prompt.
-    #[arg(short, long)]
-    yes: bool,
-    #[command(flatten)]
-    common: AdminArgs,
-}
-
 /// Delete topics and all their records.
 #[derive(Debug, Args)]
 #[command(
@@ -291,7 +264,7 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
                 topic.replication_factor.to_string(),
             ];
             if wide {
-                row.push(topic.topic_id.to_string());
+                row.push(topic.id().to_string());
             }
             row.push(
                 sizes
@@ -318,11 +291,11 @@ async fn sizes(admin: &Admin, topics: &[TopicInfo]) -> BTreeMap<String, i64> {
         .buffer_unordered(CONCURRENCY)
         .take_until(tokio::time::sleep(TIMEOUT));
     let described = described.collect::<Vec<_>>().await.into_iter().flatten();
-    let complete = described.filter(|one| one.partitions.len() == one.topic.partitions.len());
+    let complete = described.filter(|one| one.partitions.len() == one.topic().partitions.len());
     complete
         .map(|one| {
             (
-                one.topic.name,
+                one.topic().name.clone(),
                 one.partitions.iter().map(|state| state.size_bytes).sum(),
             )
         })
@@ -330,13 +303,10 @@ async fn sizes(admin: &Admin, topics: &[TopicInfo]) -> BTreeMap<String, i64> {
 }
 
 fn topic_value(topic: &TopicInfo) -> Value {
-    json!({
-        "name": topic.name,
-        "topic_id": topic.topic_id.to_string(),
-        "partitions": topic.partitions.len(),
-        "replication_factor": topic.replication_factor,
-        "internal": topic.internal,
-    })
+    json::merged(
+        json::of(topic),
+        json!({"partitions": topic.partitions.len()}),
+    )
 }
 
 async fn describe(args: DescribeArgs) -> Result<(), Failure> {
@@ -399,11 +369,11 @@ async fn config(args: ConfigArgs) -> Result<(), Failure> {
             };
             let planned = args.changes.planned(&changes);
             if planned.is_some() {
-                entries = admin.preview_topic_change(name, change).await?.config;
+                entries = admin.preview_topic_change(name, change).await?.entries;
             }
             let text =
                 planned.unwrap_or_else(|| config_table(&entries, args.common.output.is_wide()));
-            Ok(Report::new(config_value(&entries), text).nested_in("config"))
+            Ok(Report::new(json::list(&entries), text).nested_in("config"))
         },
     )
     .await
@@ -419,7 +389,10 @@ async fn preview(
     change: TopicChange<'_>,
 ) -> Result<TopicPreview, Failure> {
     let preview = admin.preview_topic_change(topic, change).await?;
-    preview.warnings.iter().for_each(|message| warn(message));
+    preview
+        .warnings
+        .iter()
+        .for_each(|warning| warn(&warning.to_string()));
     Ok(preview)
 }
 
@@ -441,7 +414,7 @@ async fn add_partitions(args: AddPartitionsArgs) -> Result<(), Failure> {
             let has = if args.dry_run { "would have" } else { "has" };
             let text = format!("{name} {has} {}\n", count(args.total, "partition"));
             let mut value = topic_value(&if args.dry_run {
-                admin.describe_topic(name).await?.topic
+                admin.describe_topic(name).await?.topic().clone()
             } else {
                 info
             });
@@ -450,108 +423,6 @@ async fn add_partitions(args: AddPartitionsArgs) -> Result<(), Failure> {
         },
     )
     .await
-}
-
-async fn trim(args: TrimArgs) -> Result<(), Failure> {
-    let admin = args.common.admin().await?;
-    let names = args.topics.resolve(&admin).await?;
-    // Check that all topics exist before prompting.
-    for name in &names {
-        admin.describe_topic(name).await?;
-    }
-    scheduled::warn_of_remaining(&admin, &names).await;
-    if !args.dry_run && !args.yes {
-        confirm_all(
-            &admin,
-            &args.common.client.cluster_name(),
-            &names,
-            "permanently delete these records",
-        )
-        .await?;
-    }
-    for_each(
-        &names,
-        args.topics.is_single(),
-        args.common.output,
-        async |name| trim_topic(&admin, &args, name).await,
-    )
-    .await
-}
-
-async fn trim_topic(admin: &Admin, args: &TrimArgs, name: &str) -> Result<Report, Failure> {
-    let topic = admin.describe_topic(name).await?;
-    let mut partitions = args.partitions.clone();
-    if partitions.is_empty() {
-        partitions = topic
-            .topic
-            .partitions
-            .iter()
-            .map(|info| info.partition)
-            .collect();
-    }
-
-    let targets: Vec<_> = partitions
-        .into_iter()
-        .map(|partition| TrimTarget {
-            partition,
-            before_offset: args.before,
-        })
-        .collect();
-    let mut outcomes = admin.trim(name, &targets, args.dry_run).await?;
-    // A validation returns the current start.
-    for outcome in outcomes.iter_mut().filter(|_| args.dry_run) {
-        let state = topic
-            .partitions
-            .iter()
-            .find(|state| state.partition == outcome.partition);
-        if let (Ok(start), Some(target)) = (
-            &mut outcome.result,
-            args.before.or(state.map(|state| state.high_watermark)),
-        ) {
-            *start = target.max(*start);
-        }
-    }
-    let value = outcomes.iter().map(|outcome| match &outcome.result {
-        Ok(start) => json!({"partition": outcome.partition, "log_start_offset": start}),
-        Err(error) => json!({
-            "partition": outcome.partition,
-            "error": error.message,
-            "reason": error.reason.map(|reason| reason.as_str()),
-        }),
-    });
-
-    let row = |outcome: &timberline_client::TrimOutcome| {
-        let result = match &outcome.result {
-            Ok(start) => start.to_string(),
-            Err(error) => error.to_string(),
-        };
-        vec![outcome.partition.to_string(), result]
-    };
-    let text = columns(
-        &[
-            "PARTITION",
-            if args.dry_run { "WOULD START" } else { "START" },
-        ],
-        &[],
-        outcomes.iter().map(row).collect(),
-    );
-    let mut report = Report::new(value.collect(), text).nested_in("partitions");
-    report.failure = outcomes
-        .into_iter()
-        .find_map(|outcome| outcome.result.err())
-        .map(|error| {
-            let (reason, failure) = (
-                error.reason,
-                Failure::from(timberline_client::Error::from(error)),
-            );
-            match reason {
-                Some(Reason::OffsetOutOfRange) => {
-                    failure.next("Use an offset up to the partition's end, or --all.")
-                }
-                _ => failure,
-            }
-        });
-    Ok(report)
 }
 
 async fn delete(args: DeleteArgs) -> Result<(), Failure> {

@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
-use serde_json::{Map, Value, json};
-use timberline_client::{Admin, Reason, TransactionPhase, TransactionSummary};
+use serde_json::json;
+use timberline_client::v1::{ProducerIdentity, Transaction, TransactionPhase, TransactionTopic};
+use timberline_client::{Admin, Reason};
+use timberline_json as json;
 
 use crate::complete::transactional_ids;
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, key_values, print, printable};
-use crate::values::{count, parse_duration, show_duration};
+use crate::values::{count, millis, parse_duration, show_duration};
 
 /// Inspect and abort transactions. Read-committed consumers wait for the oldest open transaction.
 #[derive(Debug, Args)]
@@ -82,28 +84,9 @@ pub(crate) async fn run(args: TransactionArgs) -> Result<(), Failure> {
     }
 }
 
-fn value(entry: &TransactionSummary) -> Value {
-    let topics: Map<String, Value> = entry
-        .topics
-        .iter()
-        .map(|(topic, partitions)| (topic.clone(), json!(partitions)))
-        .collect();
-    json!({
-        "transactional_id": entry.transactional_id,
-        "phase": entry.phase.as_str(),
-        "age_ms": entry.age.as_millis() as u64,
-        "timeout_ms": entry.timeout.as_millis() as u64,
-        // Many JSON parsers would round the number.
-        "producer_id": entry.producer.0.to_string(),
-        "producer_epoch": entry.producer.1,
-        "topics": topics,
-        "has_offsets": entry.has_offsets,
-        "coordinator": entry.coordinator_id,
-    })
-}
-
 /// Formats an age in whole seconds, or in tenths below ten seconds.
-fn age(age: Duration) -> String {
+fn age(ms: i64) -> String {
+    let age = millis(ms);
     let unit = match age.as_secs() {
         0..=9 => Duration::from_millis(100),
         _ => Duration::from_secs(1),
@@ -112,11 +95,11 @@ fn age(age: Duration) -> String {
     show_duration(unit * u32::try_from(parts).unwrap_or(u32::MAX))
 }
 
-fn partitions(entry: &TransactionSummary) -> usize {
+fn partitions(entry: &Transaction) -> usize {
     entry
         .topics
         .iter()
-        .map(|(_, partitions)| partitions.len())
+        .map(|written| written.partitions.len())
         .sum()
 }
 
@@ -125,13 +108,13 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
     let listed = admin
         .list_transactions(&args.prefix, args.older_than)
         .await?;
-    let values = listed.transactions.iter().map(value).collect();
+    let values = json::list(&listed.transactions);
     print(args.common.output, &values, || {
-        let row = |entry: &TransactionSummary| {
+        let row = |entry: &Transaction| {
             vec![
                 entry.transactional_id.clone(),
-                entry.phase.as_str().to_owned(),
-                age(entry.age),
+                entry.phase().as_str().to_owned(),
+                age(entry.age_ms),
                 partitions(entry).to_string(),
                 entry.coordinator_id.to_string(),
             ]
@@ -151,7 +134,7 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
     }
 }
 
-async fn look_up(admin: &Admin, id: &str) -> Result<TransactionSummary, Failure> {
+async fn look_up(admin: &Admin, id: &str) -> Result<Transaction, Failure> {
     let described = admin.describe_transaction(id).await;
     described.map_err(|error| match error.reason() {
         Some(Reason::UnknownTransactionalId) => {
@@ -164,17 +147,17 @@ async fn look_up(admin: &Admin, id: &str) -> Result<TransactionSummary, Failure>
 async fn describe(args: DescribeArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
     let entry = look_up(&admin, &args.id).await?;
-    print(args.common.output, &value(&entry), || {
-        let (id, epoch) = entry.producer;
-        let since = match entry.phase {
+    print(args.common.output, &json::of(&entry), || {
+        let ProducerIdentity { id, epoch } = entry.producer();
+        let since = match entry.phase() {
             TransactionPhase::Idle => "idle for",
             _ => "open for",
         };
         let mut text = key_values(&[
             ("id", entry.transactional_id.clone()),
-            ("phase", entry.phase.as_str().to_owned()),
-            (since, age(entry.age)),
-            ("aborted after", age(entry.timeout)),
+            ("phase", entry.phase().as_str().to_owned()),
+            (since, age(entry.age_ms)),
+            ("aborted after", age(entry.timeout_ms)),
             ("producer", format!("{id}, epoch {epoch}")),
             ("coordinator", format!("broker {}", entry.coordinator_id)),
             (
@@ -183,7 +166,7 @@ async fn describe(args: DescribeArgs) -> Result<(), Failure> {
             ),
         ]);
         if !entry.topics.is_empty() {
-            let row = |(topic, partitions): &(String, Vec<i32>)| {
+            let row = |TransactionTopic { topic, partitions }: &TransactionTopic| {
                 let numbers = partitions.iter().map(i32::to_string);
                 vec![topic.clone(), numbers.collect::<Vec<_>>().join(",")]
             };
@@ -198,7 +181,7 @@ async fn describe(args: DescribeArgs) -> Result<(), Failure> {
 async fn abort(args: AbortArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
     let entry = look_up(&admin, &args.id).await?;
-    if entry.phase == TransactionPhase::Idle {
+    if entry.phase() == TransactionPhase::Idle {
         return Err(
             Failure::failed(format!("{} has no open transaction", printable(&args.id)))
                 .next("See `timberline transaction list`.")
@@ -208,8 +191,8 @@ async fn abort(args: AbortArgs) -> Result<(), Failure> {
     if !args.yes {
         let action = format!(
             "abort its transaction, {} for {}, with records in {}",
-            entry.phase.as_str(),
-            age(entry.age),
+            entry.phase().as_str(),
+            age(entry.age_ms),
             count(partitions(&entry), "partition")
         );
         confirm(

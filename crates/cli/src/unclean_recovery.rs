@@ -9,7 +9,9 @@ use clap::Args;
 use clap_complete::ArgValueCandidates;
 use serde_json::{Value, json};
 use timberline_broker::unclean_recovery::{self, MetadataReplica, Recovered};
-use timberline_client::{Admin, Error as ClientError, ForcedRecovery, Reason};
+use timberline_client::v1::ForceRecoverPartitionResponse;
+use timberline_client::{Admin, Error as ClientError, Reason};
+use timberline_json as json;
 use timberline_storage::disk::RealDisk;
 
 use crate::complete::topics;
@@ -89,7 +91,7 @@ pub(crate) struct ClusterArgs {
 struct Outcome {
     topic: String,
     partition: i32,
-    result: Result<ForcedRecovery, ClientError>,
+    result: Result<ForceRecoverPartitionResponse, ClientError>,
 }
 
 impl Outcome {
@@ -127,7 +129,7 @@ pub(crate) async fn partition(args: PartitionArgs) -> Result<(), Failure> {
             ([only], false) => ("partition's name", only.name()),
             _ => {
                 let status = admin.cluster_info().await?;
-                ("cluster ID", status.cluster.cluster_id)
+                ("cluster ID", status.cluster().cluster_id.clone())
             }
         };
         confirm(
@@ -191,18 +193,10 @@ fn show(output: Format, outcomes: &[Outcome], done: bool) -> Result<(), Failure>
 
 fn outcome_value(entry: &Outcome, done: bool) -> Value {
     match &entry.result {
-        Ok(recovery) => json!({
-            "topic": entry.topic,
-            "partition": entry.partition,
-            "recovered": done,
-            "taken": recovery.taken_broker_id,
-            "leader_epoch": recovery.leader_epoch,
-            "lost": recovery.lost,
-            "known_committed": recovery.known_committed,
-            "end_offset": recovery.end_offset,
-            "was_in_sync": recovery.was_in_sync,
-            "survivors": survivors_value(recovery),
-        }),
+        Ok(recovery) => json::merged(
+            json!({"topic": entry.topic, "partition": entry.partition, "recovered": done}),
+            json::of(recovery),
+        ),
         Err(error) => {
             let reason = match error {
                 ClientError::Api(api) => api.reason.map(Reason::as_str),
@@ -219,27 +213,6 @@ fn outcome_value(entry: &Outcome, done: bool) -> Value {
     }
 }
 
-fn survivors_value(recovery: &ForcedRecovery) -> Value {
-    let survivors = recovery.survivors.iter().map(|entry| {
-        json!({
-            "broker": entry.broker_id,
-            "replica": entry.replica_id,
-            "last_index": entry.last_index,
-            "last_term": entry.last_term,
-            "commit_index": entry.commit_index,
-            "log_start": entry.log_start,
-            "high_watermark": entry.high_watermark,
-            "end_offset": entry.end_offset,
-            "bytes": entry.bytes,
-            "chain": format!("{:016x}", entry.chain),
-            "unverified": entry.unverified,
-            "damaged_ranges": entry.damaged_ranges,
-            "checked_index": entry.checked_index,
-        })
-    });
-    survivors.collect()
-}
-
 fn text(outcomes: &[Outcome], done: bool) -> String {
     if outcomes.is_empty() {
         return "every partition has a leader\n".to_owned();
@@ -251,8 +224,8 @@ fn text(outcomes: &[Outcome], done: bool) -> String {
     outcomes.iter().map(entry).collect::<Vec<_>>().join("\n")
 }
 
-fn recovery_text(name: &str, recovery: &ForcedRecovery, done: bool) -> String {
-    let ForcedRecovery {
+fn recovery_text(name: &str, recovery: &ForceRecoverPartitionResponse, done: bool) -> String {
+    let ForceRecoverPartitionResponse {
         taken_broker_id: taken,
         leader_epoch,
         end_offset,
@@ -264,7 +237,7 @@ fn recovery_text(name: &str, recovery: &ForcedRecovery, done: bool) -> String {
             true => "all".to_owned(),
             false => format!("to {}", entry.checked_index),
         };
-        let fate = match (entry.broker_id == *taken, entry.unverified.as_str()) {
+        let fate = match (entry.broker_id == *taken, entry.unproven.as_str()) {
             (true, "") => "goes on",
             (true, _) => "selected, although its last records may be lost",
             (false, "") => "retired",

@@ -15,6 +15,11 @@ pub(crate) fn parse_size(text: &str) -> Result<usize, String> {
     usize::try_from(size.0).map_err(|_| format!("{text} is too large"))
 }
 
+/// A message's duration in milliseconds.
+pub(crate) fn millis(ms: i64) -> std::time::Duration {
+    std::time::Duration::from_millis(u64::try_from(ms).unwrap_or(0))
+}
+
 /// Parses a compression codec name.
 pub(crate) fn parse_codec(text: &str) -> Result<Codec, String> {
     let names = || Codec::ALL.map(Codec::name).join(", ");

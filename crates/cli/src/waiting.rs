@@ -5,8 +5,9 @@
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
+use timberline_client::v1::RoleState;
 use timberline_client::{
-    Admin, Client, Error, Isolation, Position, Reason, RoleState, TopicInfo, TopicPartition,
+    Admin, Client, Error, Isolation, Position, Reason, TopicInfo, TopicPartition,
 };
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -94,7 +95,7 @@ pub(crate) async fn leaderless(
     let admin = client.admin();
     Ok(
         match timeout(RESPONSE_TIMEOUT, admin.describe_topic(topic)).await {
-            Ok(Ok(now)) => without_leader(&now.topic, partitions),
+            Ok(Ok(now)) => without_leader(now.topic(), partitions),
             _ => Some(known),
         },
     )
@@ -143,9 +144,9 @@ pub(crate) async fn open_transaction(
             let mut written = transaction
                 .topics
                 .iter()
-                .flat_map(|(topic, numbers)| numbers.iter().map(move |number| (topic, *number)));
+                .flat_map(|at| at.partitions.iter().map(|number| (&at.topic, *number)));
             let (topic, partition) = written.find(|(topic, number)| is_selected(topic, *number))?;
-            let (id, seconds) = (&transaction.transactional_id, transaction.age.as_secs());
+            let (id, seconds) = (&transaction.transactional_id, transaction.age_ms / 1000);
             Some(format!(
                 "transaction {id:?} has been open on {topic}/{partition} for {seconds} s"
             ))
@@ -208,7 +209,7 @@ pub(crate) async fn check_transactions_can_end(
         return Ok(());
     };
     let role = client.admin().describe_role().await;
-    if !role.is_ok_and(|role| matches!(role.state, RoleState::Standby | RoleState::Fenced)) {
+    if !role.is_ok_and(|role| matches!(role.state(), RoleState::Standby | RoleState::Fenced)) {
         return Ok(());
     }
     let cause = format!(

@@ -1,11 +1,10 @@
-//! The [`Admin`] client, which manages topics, groups, brokers and users, and the types of its requests and
-//! results. They can also be imported from the crate's root.
+//! The [`Admin`] client, which manages topics, groups, brokers and users. Its resources are the messages of
+//! [`v1`]. The types of this module can also be imported from the crate's root.
 
 pub(crate) mod access;
 pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod delays;
-pub(crate) mod explain;
 pub(crate) mod groups;
 pub(crate) mod health;
 pub(crate) mod logs;
@@ -24,6 +23,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::unary::Unary;
 use timberline_proto::v1;
 use timberline_runtime::PastBug;
 use tokio::time::Instant;
@@ -35,67 +35,35 @@ use crate::consumer::Position;
 use crate::error::{Error, Result, check_result_count, is_retriable};
 use crate::ids::{TopicId, by_name};
 use crate::options::Isolation;
-
-pub use crate::operations::{
-    BalancePlan, BrokerState, CanStop, CopyEstimate, CriticalRack, DiskEstimate, ForcedRecovery,
-    LeaderMove, Operation, OperationKind, OperationState, PartitionAtRisk, Reassignment,
-    ReplicaMove, SurvivingReplica,
-};
-pub use crate::types::{
-    BrokerInfo, BrokerStatus, ClusterInfo, ClusterStatus, CompactionStatus, ConfigChange,
-    ConfigEntry, ConfigSource, NewTopic, OffsetInfo, OffsetRange, PartitionInfo, PartitionState,
-    TierStatus, TopicDescription, TopicInfo, TrimOutcome,
-};
-pub use access::{AccessDecision, Acl, AclOperation, AclResource, Quota};
-pub use backup::{
-    BACKUP_LEVEL, BackupDamage, BackupReport, RestorePoint, RestorePoints, VERIFIED_BACKUP_LEVEL,
-};
-pub use delays::{DELIVER_AT_HEADER, DelayPartition, DelayStatus, DelayTopic, ScheduledRecord};
-pub use explain::{AffectedPartition, GroupExplanation, GroupFinding};
+pub use crate::types::{NewTopic, OffsetInfo};
+pub use backup::{BACKUP_LEVEL, VERIFIED_BACKUP_LEVEL};
+pub use delays::DELIVER_AT_HEADER;
 pub use groups::types::{
-    CommittedOffset, Coordinator, GroupDescription, GroupList, GroupMember, GroupPartition,
-    GroupRepair, GroupState, GroupSummary, OffsetOutcome, ResetOutcome, ResetTarget, ResetTo,
-    TopicSelection,
+    GroupDescription, GroupMember, GroupPartition, ResetTarget, ResetTo, TopicSelection,
 };
 pub use health::{ClusterHealth, CopyProgress, HealthProblem, RepairOutlook};
 pub use logs::COMPACTION_LEVEL;
-pub use procedures::{NewQueue, QueueSettings, QueueSetup, TopicChange, TopicPreview};
-pub use queue_records::{RecordAction, RecordFilter, RecordState, UnfinishedRecord};
-pub use queues::{
-    DEAD_LETTER_TOPIC, QUEUE_OPERATIONS_LEVEL, QUEUES_LEVEL, QueueDescription, QueueList,
-    QueueMember, QueuePartition, QueueSummary,
+pub use procedures::{NewQueue, QueueSettings, TopicChange};
+pub use queue_records::RecordFilter;
+pub use queues::{DEAD_LETTER_TOPIC, QUEUE_OPERATIONS_LEVEL, QUEUES_LEVEL};
+pub use redrive::{Redrive, RedriveOptions};
+pub use registry::REGISTRY_LEVEL;
+pub use restore::{PointChoice, RestoreRequest};
+pub use tier::{STORE_LEVEL, TIER_LEVEL};
+pub use timberline_proto::v1::{
+    BrokerInfo, ClusterInfo, ConfigChange, ConfigEntry, ConfigSource, GroupState, PartitionInfo,
+    TopicInfo,
 };
-pub use redrive::{DeadLetter, MissingOriginal, Redrive, RedriveOptions};
-pub use registry::{REGISTRY_LEVEL, RegistryResponse, RegistryRole, RegistryStatus};
-pub use restore::{
-    ClusterRestore, PlannedTopic, PointChoice, Restore, RestorePlan, RestoreRequest, RestoreStatus,
-    Rollback, SavedPosition, SavedPositions, TopicRestore,
-};
-pub use standby::{Failover, RoleState, RoleStatus};
-pub use tier::{
-    AdoptedStore, BrokerStoreReport, STORE_LEVEL, StoreCheck, StoreReport, TIER_LEVEL, TierDamage,
-    TierReport,
-};
-pub use transactions::{TransactionList, TransactionPhase, TransactionSummary};
 
 /// Manages topics, configuration and offsets. Clones share state.
 ///
 /// Connection failures and retriable errors are retried until the request timeout. Changes carry a
 /// request ID, so retries are idempotent. All methods are cancel-safe, but a cancelled change may
-/// or may not be applied.
+/// or may not be applied. A method lists only its own errors; any request can fail or time out.
 #[derive(Clone, Debug)]
 pub struct Admin {
     pub(crate) client: Client,
     prepares_access: bool,
-}
-
-/// Where to trim a partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TrimTarget {
-    /// The partition.
-    pub partition: i32,
-    /// The new log start offset, or `None` for the high watermark.
-    pub before_offset: Option<i64>,
 }
 
 impl Admin {
@@ -116,6 +84,27 @@ impl Admin {
         }
     }
 
+    /// Makes any unary call of [`v1`] on any broker, with retries. A request that has a `request_id`
+    /// needs a unique one to be retried safely.
+    ///
+    /// # Errors
+    /// Those of the call.
+    pub fn call<R: Unary>(&self, request: R) -> BoxFuture<'_, Result<R::Response>> {
+        self.call_about(None, request)
+    }
+
+    /// With a topic that the client has seen, a single `UNKNOWN_TOPIC` is not trusted.
+    fn call_about<'a, R: Unary>(
+        &'a self,
+        topic: Option<&'a str>,
+        request: R,
+    ) -> BoxFuture<'a, Result<R::Response>> {
+        let call = Call::long(R::PATH.rsplit('/').next().unwrap_or(R::PATH));
+        let call = topic.map_or(call, |topic| call.for_topic(topic));
+        let send = move |connection: Connection| connection.send(request.clone());
+        Box::pin(self.client.make_call(call, send))
+    }
+
     /// Creates a topic, or only validates the request.
     ///
     /// # Errors
@@ -130,14 +119,7 @@ impl Admin {
                 config: topic.config.into_iter().collect(),
                 validate_only: topic.validate_only,
             };
-            let response = self
-                .client
-                .call("CreateTopic", |connection| {
-                    let request = request.clone();
-                    async move { connection.admin().create_topic(request).await }
-                })
-                .await?;
-            let made = TopicInfo::from(response.topic.unwrap_or_default());
+            let made = self.call(request).await?.topic.unwrap_or_default();
             if !topic.validate_only {
                 self.client.expect_topic(&made);
             }
@@ -149,30 +131,18 @@ impl Admin {
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`.
-    pub fn delete_topic<'a>(
-        &'a self,
-        topic: &'a str,
-        validate_only: bool,
-    ) -> BoxFuture<'a, Result<TopicId>> {
-        Box::pin(async move {
-            let request = v1::DeleteTopicRequest {
-                request_id: request_id(),
-                topic: Some(by_name(topic)),
-                validate_only,
-                precondition: String::new(),
-            };
-            let response = self
-                .client
-                .call("DeleteTopic", |connection| {
-                    let request = request.clone();
-                    async move { connection.admin().delete_topic(request).await }
-                })
-                .await?;
-            if !validate_only {
-                self.client.evict_topic(topic);
-            }
-            Ok(TopicId::from_wire(&response.topic_id).unwrap_or_default())
-        })
+    pub async fn delete_topic(&self, topic: &str, validate_only: bool) -> Result<TopicId> {
+        let request = v1::DeleteTopicRequest {
+            request_id: request_id(),
+            topic: Some(by_name(topic)),
+            validate_only,
+            precondition: String::new(),
+        };
+        let response = self.call(request).await?;
+        if !validate_only {
+            self.client.evict_topic(topic);
+        }
+        Ok(TopicId::from_wire(&response.topic_id).unwrap_or_default())
     }
 
     /// Increases the number of partitions to `total`. This changes the mapping of keys to
@@ -180,33 +150,24 @@ impl Admin {
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`, or `INVALID_ARGUMENT` if `total` does not exceed the current number.
-    pub fn add_partitions<'a>(
-        &'a self,
-        topic: &'a str,
+    pub async fn add_partitions(
+        &self,
+        topic: &str,
         total: i32,
         validate_only: bool,
-    ) -> BoxFuture<'a, Result<TopicInfo>> {
-        Box::pin(async move {
-            let request = v1::AddPartitionsRequest {
-                request_id: request_id(),
-                topic: Some(by_name(topic)),
-                total,
-                validate_only,
-            };
-            let response = self
-                .client
-                .call("AddPartitions", |connection| {
-                    let request = request.clone();
-                    async move { connection.admin().add_partitions(request).await }
-                })
-                .await?;
-            let grown = TopicInfo::from(response.topic.unwrap_or_default());
-            if !validate_only {
-                self.client.invalidate_topic(topic);
-                self.client.expect_topic(&grown);
-            }
-            Ok(grown)
-        })
+    ) -> Result<TopicInfo> {
+        let request = v1::AddPartitionsRequest {
+            request_id: request_id(),
+            topic: Some(by_name(topic)),
+            total,
+            validate_only,
+        };
+        let grown = self.call(request).await?.topic.unwrap_or_default();
+        if !validate_only {
+            self.client.invalidate_topic(topic);
+            self.client.expect_topic(&grown);
+        }
+        Ok(grown)
     }
 
     /// Advances log start offsets, permanently deleting earlier records. Returns one outcome per
@@ -217,14 +178,14 @@ impl Admin {
     pub fn trim<'a>(
         &'a self,
         topic: &'a str,
-        targets: &'a [TrimTarget],
+        targets: &'a [v1::TrimPartition],
         validate_only: bool,
-    ) -> BoxFuture<'a, Result<Vec<TrimOutcome>>> {
+    ) -> BoxFuture<'a, Result<Vec<v1::TrimResult>>> {
         Box::pin(async move {
             let options = self.client.options();
             let deadline = Instant::now() + options.request_timeout;
             let mut backoff = Backoff::new(options.retry_backoff, options.retry_backoff_max);
-            let mut outcomes: Vec<Option<TrimOutcome>> = vec![None; targets.len()];
+            let mut outcomes: Vec<Option<v1::TrimResult>> = vec![None; targets.len()];
             loop {
                 let view = self.client.fetch_topic(topic).await?;
                 let mut by_leader: BTreeMap<Option<String>, Vec<usize>> = BTreeMap::new();
@@ -270,55 +231,34 @@ impl Admin {
         &self,
         leader: Option<&str>,
         topic: &str,
-        targets: &[TrimTarget],
+        targets: &[v1::TrimPartition],
         validate_only: bool,
-    ) -> Result<Vec<TrimOutcome>> {
-        let partition = |target: &TrimTarget| v1::TrimPartition {
-            partition: target.partition,
-            before_offset: target.before_offset,
-        };
+    ) -> Result<Vec<v1::TrimResult>> {
         let request = v1::TrimTopicRequest {
             request_id: request_id(),
             topic: Some(by_name(topic)),
-            partitions: targets.iter().map(partition).collect(),
+            partitions: targets.to_vec(),
             validate_only,
         };
-        let send = |connection: Connection| {
-            let request = request.clone();
-            async move { connection.admin().trim_topic(request).await }
-        };
         let response = match leader {
-            Some(address) => self.client.call_broker(address, send).await?,
-            None => self.client.call("TrimTopic", send).await?,
+            Some(address) => {
+                let send = |connection: Connection| connection.send(request.clone());
+                self.client.call_broker(address, send).await?
+            }
+            None => self.call(request).await?,
         };
         check_result_count(response.results.len(), targets.len())?;
-        let outcome = |result: v1::TrimResult| TrimOutcome {
-            partition: result.partition,
-            result: match &result.error {
-                Some(error) => Err(ApiError::from_item(error)),
-                None => Ok(result.log_start_offset),
-            },
-        };
-        Ok(response.results.into_iter().map(outcome).collect())
+        Ok(response.results)
     }
 
     /// Lists all topics, sorted by name.
-    ///
-    /// # Errors
-    /// The request fails or times out.
-    pub fn list_topics(&self, include_internal: bool) -> BoxFuture<'_, Result<Vec<TopicInfo>>> {
-        Box::pin(async move {
-            let request = v1::ListTopicsRequest { include_internal };
-            let response = self
-                .client
-                .call("ListTopics", |connection| async move {
-                    connection.admin().list_topics(request).await
-                })
-                .await?;
-            let mut topics: Vec<_> = response.topics.into_iter().map(TopicInfo::from).collect();
-            topics.sort_by(|a, b| a.name.cmp(&b.name));
-            Ok(topics)
-        })
+    pub async fn list_topics(&self, include_internal: bool) -> Result<Vec<TopicInfo>> {
+        let mut topics = self
+            .call(v1::ListTopicsRequest { include_internal })
+            .await?
+            .topics;
+        topics.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(topics)
     }
 
     /// Describes a topic, its partitions and its configuration. A partition's state is omitted if
@@ -326,41 +266,30 @@ impl Admin {
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`.
-    pub fn describe_topic<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<TopicDescription>> {
+    pub fn describe_topic<'a>(
+        &'a self,
+        topic: &'a str,
+    ) -> BoxFuture<'a, Result<v1::DescribeTopicResponse>> {
         Box::pin(async move {
             let request = v1::DescribeTopicRequest {
                 topic: Some(by_name(topic)),
             };
-            let response = self
-                .client
-                .make_call(Call::long("DescribeTopic").for_topic(topic), |connection| {
-                    let request = request.clone();
-                    async move { connection.admin().describe_topic(request).await }
-                })
-                .await?;
-            let info = TopicInfo::from(response.topic.unwrap_or_default());
-            let leaders = info.partitions.iter();
-            let leaders: BTreeSet<i32> = leaders.filter_map(|item| item.leader_id).collect();
-            let received = self.call_each(leaders, |connection| {
-                let request = request.clone();
-                async move { connection.admin().describe_topic(request).await }
-            });
+            let response = self.call_about(Some(topic), request.clone()).await?;
+            let infos = &response.topic().partitions;
+            let leaders = infos.iter().filter_map(|item| item.leader_id).collect();
             let mut partitions = Vec::new();
-            for (broker, described) in received.await? {
+            for (broker, described) in self.call_each(leaders, request).await? {
                 let Ok(described) = described else { continue };
                 let led = |state: &v1::PartitionState| {
-                    let mut infos = info.partitions.iter();
-                    let info = infos.find(|info| info.partition == state.partition);
+                    let info = infos.iter().find(|info| info.partition == state.partition);
                     info.is_some_and(|info| info.leader_id == Some(broker))
                 };
-                let states = described.partitions.into_iter().filter(led);
-                partitions.extend(states);
+                partitions.extend(described.partitions.into_iter().filter(led));
             }
             partitions.sort_by_key(|state| state.partition);
-            Ok(TopicDescription {
-                topic: info,
-                partitions: partitions.into_iter().map(PartitionState::from).collect(),
-                config: response.config.into_iter().map(ConfigEntry::from).collect(),
+            Ok(v1::DescribeTopicResponse {
+                partitions,
+                ..response
             })
         })
     }
@@ -369,30 +298,11 @@ impl Admin {
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`.
-    pub fn describe_config<'a>(
-        &'a self,
-        topic: &'a str,
-    ) -> BoxFuture<'a, Result<Vec<ConfigEntry>>> {
-        Box::pin(async move {
-            let request = v1::DescribeConfigRequest {
-                topic: Some(by_name(topic)),
-            };
-            let response = self
-                .client
-                .make_call(
-                    Call::long("DescribeConfig").for_topic(topic),
-                    |connection| {
-                        let request = request.clone();
-                        async move { connection.admin().describe_config(request).await }
-                    },
-                )
-                .await?;
-            Ok(response
-                .entries
-                .into_iter()
-                .map(ConfigEntry::from)
-                .collect())
-        })
+    pub async fn describe_config(&self, topic: &str) -> Result<Vec<ConfigEntry>> {
+        let request = v1::DescribeConfigRequest {
+            topic: Some(by_name(topic)),
+        };
+        Ok(self.call_about(Some(topic), request).await?.entries)
     }
 
     /// Changes a topic's configuration atomically and returns the result.
@@ -405,60 +315,38 @@ impl Admin {
         changes: &'a [ConfigChange],
         validate_only: bool,
     ) -> BoxFuture<'a, Result<Vec<ConfigEntry>>> {
-        Box::pin(async move {
-            let change = |change: &ConfigChange| v1::ConfigChange {
-                key: change.key.clone(),
-                value: change.value.clone(),
-            };
-            let request = v1::AlterConfigRequest {
-                request_id: request_id(),
-                topic: Some(by_name(topic)),
-                changes: changes.iter().map(change).collect(),
-                validate_only,
-                precondition: String::new(),
-            };
-            let response = self
-                .client
-                .call("AlterConfig", |connection| {
-                    let request = request.clone();
-                    async move { connection.admin().alter_config(request).await }
-                })
-                .await?;
-            Ok(response
-                .entries
-                .into_iter()
-                .map(ConfigEntry::from)
-                .collect())
-        })
+        let request = v1::AlterConfigRequest {
+            request_id: request_id(),
+            topic: Some(by_name(topic)),
+            changes: changes.to_vec(),
+            validate_only,
+            precondition: String::new(),
+        };
+        Box::pin(async move { Ok(self.call(request).await?.entries) })
     }
 
     /// Calls the given brokers concurrently, with a shorter timeout for brokers known to be down.
-    pub(crate) async fn call_each<T, F>(
+    async fn call_each<R: Unary>(
         &self,
         brokers: BTreeSet<i32>,
-        make: impl Fn(Connection) -> F,
-    ) -> Result<Vec<(i32, Result<T>)>>
-    where
-        F: Future<Output = std::result::Result<tonic::Response<T>, tonic::Status>>,
-    {
+        request: R,
+    ) -> Result<Vec<(i32, Result<R::Response>)>> {
         if brokers.is_empty() {
             return Ok(Vec::new());
         }
         let cluster = self.client.cluster().await?;
         let known = cluster.brokers.iter();
         let known = known.filter(|item| brokers.contains(&item.broker_id));
-        let requested = known.map(|item| {
-            let make = &make;
-            async move {
-                let response = match item.live {
-                    true => self.client.call_live_broker(&item.address, make).await,
-                    false => self.client.call_broker(&item.address, make).await,
-                };
-                let response = response.inspect_err(|error| {
-                    tracing::debug!(broker = item.broker_id, %error, "request to broker failed");
-                });
-                (item.broker_id, response)
-            }
+        let send = &|connection: Connection| connection.send(request.clone());
+        let requested = known.map(|item| async move {
+            let response = match item.live {
+                true => self.client.call_live_broker(&item.address, send).await,
+                false => self.client.call_broker(&item.address, send).await,
+            };
+            let response = response.inspect_err(|error| {
+                tracing::debug!(broker = item.broker_id, %error, "request to broker failed");
+            });
+            (item.broker_id, response)
         });
         Ok(futures::future::join_all(requested).await)
     }
@@ -512,8 +400,12 @@ impl Admin {
 }
 
 /// Whether a retry, possibly on another broker, could succeed.
-fn should_retry(outcome: &TrimOutcome) -> bool {
-    outcome.result.as_ref().is_err_and(is_retriable)
+fn should_retry(outcome: &v1::TrimResult) -> bool {
+    outcome.result().as_ref().is_err_and(is_retriable)
+}
+
+fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
 /// Generates the request ID for a change. Retries reuse the ID.

@@ -21,7 +21,7 @@ use crate::error::{Error, Result, TransportCause};
 use crate::ids::{by_name, unknown_partition};
 use crate::metadata::{MetadataCache, TopicView};
 use crate::options::{ClientOptions, Isolation};
-use crate::types::{ClusterInfo, TopicInfo};
+use crate::v1::{ClusterInfo, TopicInfo};
 
 pub(crate) use calls::Call;
 pub(crate) use offsets::OffsetLookup;
@@ -191,7 +191,7 @@ impl Client {
             .await?;
         let cluster = response.cluster.clone().unwrap_or_default();
         self.inner.cache.update(response);
-        Ok(cluster.into())
+        Ok(cluster)
     }
 
     pub(crate) fn options(&self) -> &ClientOptions {

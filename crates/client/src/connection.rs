@@ -16,19 +16,12 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::v1::access_service_client::AccessServiceClient;
-use timberline_proto::v1::admin_service_client::AdminServiceClient;
-use timberline_proto::v1::backup_service_client::BackupServiceClient;
+use timberline_proto::unary::{self, Unary};
 use timberline_proto::v1::consumer_service_client::ConsumerServiceClient;
-use timberline_proto::v1::copy_service_client::CopyServiceClient;
-use timberline_proto::v1::delay_service_client::DelayServiceClient;
 use timberline_proto::v1::group_service_client::GroupServiceClient;
 use timberline_proto::v1::metadata_service_client::MetadataServiceClient;
 use timberline_proto::v1::producer_service_client::ProducerServiceClient;
 use timberline_proto::v1::queue_service_client::QueueServiceClient;
-use timberline_proto::v1::registry_service_client::RegistryServiceClient;
-use timberline_proto::v1::standby_service_client::StandbyServiceClient;
-use timberline_proto::v1::tier_service_client::TierServiceClient;
 use timberline_proto::v1::transaction_service_client::TransactionServiceClient;
 use timberline_proto::{pieces, v1};
 use timberline_tls::{HandshakeError, Outgoing, dial};
@@ -227,6 +220,16 @@ impl Connection {
         self.requests.is_closed() || self.traffic.is_expired.load(Ordering::Relaxed)
     }
 
+    /// Makes the unary call to which a request belongs.
+    pub(crate) fn send<R: Unary>(
+        self,
+        request: R,
+    ) -> BoxFuture<'static, std::result::Result<tonic::Response<R::Response>, tonic::Status>> {
+        let (origin, limit) = (self.origin.clone(), self.max_message_bytes);
+        let grpc = tonic::client::Grpc::with_origin(self, origin).max_decoding_message_size(limit);
+        Box::pin(unary::call(grpc, request))
+    }
+
     pub(crate) fn producer(&self) -> ProducerServiceClient<Connection> {
         ProducerServiceClient::with_origin(self.clone(), self.origin.clone())
             .max_decoding_message_size(self.max_message_bytes)
@@ -278,44 +281,8 @@ impl Connection {
             .max_decoding_message_size(self.max_message_bytes)
     }
 
-    pub(crate) fn access(&self) -> AccessServiceClient<Connection> {
-        AccessServiceClient::with_origin(self.clone(), self.origin.clone())
-            .max_decoding_message_size(self.max_message_bytes)
-    }
-
-    pub(crate) fn delays(&self) -> DelayServiceClient<Connection> {
-        DelayServiceClient::with_origin(self.clone(), self.origin.clone())
-            .max_decoding_message_size(self.max_message_bytes)
-    }
-
-    pub(crate) fn registry(&self) -> RegistryServiceClient<Connection> {
-        RegistryServiceClient::with_origin(self.clone(), self.origin.clone())
-            .max_decoding_message_size(self.max_message_bytes)
-    }
-
-    pub(crate) fn copy(&self) -> CopyServiceClient<Connection> {
-        CopyServiceClient::with_origin(self.clone(), self.origin.clone())
-    }
-
-    pub(crate) fn standby(&self) -> StandbyServiceClient<Connection> {
-        StandbyServiceClient::with_origin(self.clone(), self.origin.clone())
-    }
-
-    pub(crate) fn backup(&self) -> BackupServiceClient<Connection> {
-        BackupServiceClient::with_origin(self.clone(), self.origin.clone())
-    }
-
     pub(crate) fn queue(&self) -> QueueServiceClient<Connection> {
         QueueServiceClient::with_origin(self.clone(), self.origin.clone())
-            .max_decoding_message_size(self.max_message_bytes)
-    }
-
-    pub(crate) fn tier(&self) -> TierServiceClient<Connection> {
-        TierServiceClient::with_origin(self.clone(), self.origin.clone())
-    }
-
-    pub(crate) fn admin(&self) -> AdminServiceClient<Connection> {
-        AdminServiceClient::with_origin(self.clone(), self.origin.clone())
             .max_decoding_message_size(self.max_message_bytes)
     }
 }

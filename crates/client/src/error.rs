@@ -462,6 +462,12 @@ pub(crate) fn check_result_count(received: usize, requested: usize) -> Result<()
     })
 }
 
+impl From<timberline_proto::v1::ItemError> for Error {
+    fn from(error: timberline_proto::v1::ItemError) -> Self {
+        ApiError::from_item(&error).into()
+    }
+}
+
 impl From<ApiError> for Error {
     fn from(error: ApiError) -> Error {
         Error::Api(Box::new(error))

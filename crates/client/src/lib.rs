@@ -1,8 +1,8 @@
 // The client library for applications: producer, consumers and admin client.
 //
 // **Architecture invariants.** This crate depends only on `/proto` and the record batch format,
-// not on broker internals. No generated type is part of the public API. Every buffer is bounded by
-// an option. Every async function documents its cancel safety: the effect of dropping its future
+// not on broker internals. Administrative resources are the generated messages of `v1`. Every
+// buffer is bounded by an option. Every async function documents its cancel safety: the effect of dropping its future
 // before completion.
 //
 // These link definitions take precedence over the guide's own. Its links to other pages work only in
@@ -44,13 +44,11 @@ mod login;
 mod metadata;
 #[cfg(feature = "prometheus")]
 mod metrics;
-mod operations;
 mod options;
 mod process;
 mod producer;
 mod queue;
 mod rejection;
-mod task_status;
 mod transaction;
 #[cfg(any(feature = "avro", feature = "json", feature = "protobuf"))]
 mod typed;
@@ -68,7 +66,6 @@ pub use group::{
     AssignedPartition, Assignor, Committer, GroupConsumer, GroupOptions, ListenerFuture,
     MemberState, OffsetCommit, PendingCommit, RebalanceListener, Revocation, TopicPartition,
 };
-pub use ids::TopicId;
 pub use login::Login;
 pub use options::{ClientOptions, Codec, ConsumerOptions, Isolation, OffsetReset, ProducerOptions};
 pub use process::{Order, ProcessOptions};
@@ -77,10 +74,10 @@ pub use producer::{
     ProducerRecord, RecordMetadata, TraceSource, TrySendError,
 };
 pub use queue::{QueueConsumer, QueueOptions, QueueRecord};
-pub use task_status::{TaskState, TaskStatus};
 pub use timberline_proto::causes::Cause as ErrorCause;
 pub use timberline_proto::error::{ApiError, Reason};
 pub use timberline_proto::internal_topics::is_internal as is_internal_topic;
+pub use timberline_proto::{TopicId, v1};
 pub use timberline_record::{NoTraceParent, TraceParent};
 pub use timberline_tls::{ClientTls, Error as TlsError};
 pub use transaction::{Transaction, TransactionOptions, TransactionalProducer};

@@ -11,10 +11,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::v1;
+use timberline_proto::v1::{self, ClusterInfo, PartitionInfo, TopicInfo};
 
 use crate::ids::{TopicId, by_name, unknown_partition};
-use crate::types::{ClusterInfo, PartitionInfo, TopicInfo};
 
 /// The cache is cleared when it reaches this many topics.
 const MAX_TOPICS: usize = 10_000;
@@ -58,8 +57,9 @@ impl LocalReplica {
                 .iter()
                 .find(|candidate| candidate.broker_id == id)
         };
-        let is_in_rack =
-            |id: i32| broker(id).is_some_and(|candidate| candidate.rack.as_deref() == Some(rack));
+        let is_in_rack = |id: i32| {
+            broker(id).is_some_and(|candidate| !rack.is_empty() && candidate.rack == rack)
+        };
         let in_rack = partition
             .replicas
             .iter()
@@ -83,11 +83,11 @@ impl LocalReplica {
 impl TopicView {
     /// Returns `None` if the partitions are not numbered consecutively from 0 or the topic ID is
     /// not 16 bytes long.
-    fn new(topic: v1::TopicInfo, cluster: &ClusterInfo, rack: Option<&str>) -> Option<TopicView> {
-        if topic.topic_id.len() != 16 {
+    fn new(mut info: TopicInfo, cluster: &ClusterInfo, rack: Option<&str>) -> Option<TopicView> {
+        if info.topic_id.len() != 16 {
             return None;
         }
-        let info = TopicInfo::from(topic);
+        info.partitions.sort_by_key(|partition| partition.partition);
         let numbered = info
             .partitions
             .iter()
@@ -235,7 +235,7 @@ impl MetadataCache {
             let earliest_ms = response.time_ms - CLOCK_LAG_MAX_MS;
             self.earliest_ms.store(earliest_ms, Ordering::Relaxed);
         }
-        let cluster = ClusterInfo::from(response.cluster.unwrap_or_default());
+        let cluster = response.cluster.unwrap_or_default();
         if !cluster.brokers.is_empty() {
             *self.brokers.lock() = cluster
                 .brokers
@@ -300,7 +300,7 @@ fn store_topic(
     info: &TopicInfo,
     view: Option<Arc<TopicView>>,
 ) {
-    let (name, topic_id) = (info.name.clone(), info.topic_id);
+    let (name, topic_id) = (info.name.clone(), info.id());
     let partitions = info.partitions.len();
     let mut former = VecDeque::new();
     if let Some(seen) = topics.get_mut(&name) {
@@ -347,7 +347,6 @@ mod tests {
             brokers: brokers.collect(),
             ..Default::default()
         }
-        .into()
     }
 
     fn local_replica(
@@ -444,7 +443,7 @@ mod tests {
         let cache = MetadataCache::new(None);
         let known = || {
             let view = cache.topic("t", Duration::MAX).unwrap();
-            (view.info.topic_id.0[0], view.info.partitions.len())
+            (view.info.id().0[0], view.info.partitions.len())
         };
         cache.update(metadata_response(1, 2));
         cache.update(metadata_response(1, 6));

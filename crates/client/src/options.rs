@@ -276,8 +276,8 @@ impl ProducerOptions {
         retry_backoff_max: Duration,
     }
 
-    /// Returns the batch size for a leader's minimum round-trip time and acknowledgement rate (ADR
-    /// 0040). The size adapts only if `batch_bytes` equals the default, whether or not it was set
+    /// Returns the batch size for a leader's minimum round-trip time and acknowledgement rate.
+    /// The size adapts only if `batch_bytes` equals the default, whether or not it was set
     /// explicitly.
     pub(crate) fn batch_bytes_for(&self, round_trip: Duration, bytes_per_second: f64) -> usize {
         if self.batch_bytes != BATCH_BYTES {

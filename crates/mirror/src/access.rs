@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use timberline_client::{Acl, AclOperation, AclResource, Admin, Quota};
+use timberline_client::Admin;
+use timberline_client::v1::{Acl, AclOperation, AclResource, Quota};
 use timberline_kafka::Code;
 use timberline_kafka::messages::{describe_acls, describe_client_quotas};
 use uuid::Uuid;
@@ -199,18 +200,18 @@ fn read_acl(
         _ => return Err("the operation is not supported"),
     };
     let user = item.principal.strip_prefix(USER);
-    Ok(Acl {
-        resource,
-        name: match resource {
-            AclResource::Cluster => String::new(),
-            _ => about.resource_name.clone(),
-        },
-        prefix: about.pattern_type == PREFIXED,
-        user: common_name(user.ok_or("only User principals are supported")?)?,
+    let user = common_name(user.ok_or("only User principals are supported")?)?;
+    let acl = Acl {
         host: item.host.clone(),
-        operation,
         deny: item.permission_type == DENY,
-    })
+        ..Acl::allow(user, operation, resource, &about.resource_name)
+    };
+    Ok(
+        match about.pattern_type == PREFIXED && resource != AclResource::Cluster {
+            true => acl.prefixed(),
+            false => acl,
+        },
+    )
 }
 
 /// Maps a certificate principal, which in Kafka is the full subject, to its common name.
@@ -320,7 +321,8 @@ fn read_quotas(entry: &describe_client_quotas::EntryData) -> (Option<Quota>, Vec
             "producer_byte_rate" => quota.produce_bytes = Some(item.value as u64),
             "consumer_byte_rate" => quota.consume_bytes = Some(item.value as u64),
             "request_percentage" => {
-                quota.request_time = Some(PER_PERCENT.mul_f64(item.value.clamp(0.0, 1e9)));
+                let time = PER_PERCENT.mul_f64(item.value.clamp(0.0, 1e9));
+                quota.request_micros = Some(time.as_micros() as u64);
             }
             other => others.push(other.to_owned()),
         }

@@ -1,7 +1,8 @@
 //! Commits and fetches offsets in the target cluster, with a short timeout.
 
 use std::time::Duration;
-use timberline_client::{Admin, ApiError, CommittedOffset, OffsetCommit, Reason, TopicSelection};
+use timberline_client::v1::CommittedOffset;
+use timberline_client::{Admin, ApiError, OffsetCommit, Reason, TopicSelection};
 use tokio::time::timeout;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,7 +28,8 @@ pub(crate) async fn commit_each(
 ) -> Result<Vec<Option<ApiError>>, timberline_client::Error> {
     let stored = admin.commit_group_offsets(group, commits);
     let response = limited(&format!("committing offsets of group {group}"), stored).await?;
-    Ok(response.into_iter().map(|item| item.error).collect())
+    let errors = response.iter().map(|item| item.error.as_ref());
+    Ok(errors.map(|error| error.map(ApiError::from_item)).collect())
 }
 
 /// A group's offsets in the target, for all topics if `wanted` is empty. An unknown group has none.

@@ -14,7 +14,7 @@ impl Mirror {
     pub(crate) async fn deleted_copies(&self) -> Vec<String> {
         let admin = self.client.admin();
         let ids: HashSet<_> = match limited("listing topics", admin.list_topics(true)).await {
-            Ok(topics) => topics.into_iter().map(|topic| topic.topic_id).collect(),
+            Ok(topics) => topics.iter().map(|topic| topic.id()).collect(),
             Err(error) => return vec![format!("could not list the target's topics: {error}")],
         };
         let deleted = self
@@ -70,15 +70,15 @@ impl Mirror {
         {
             let is_mirrored =
                 |topic: &String| view.has(topic, 0) && self.options.includes(topic, false);
-            if !in_source.contains(&queue.group) && queue.topics.iter().any(is_mirrored) {
+            if !in_source.contains(&queue.group_id) && queue.topics.iter().any(is_mirrored) {
                 notes.push(format!(
                     "{} is a queue only in the target; it may have been deleted in the source",
-                    group_label(&queue.group)
+                    group_label(&queue.group_id)
                 ));
             }
         }
         for group in admin.list_groups("").await?.groups {
-            let name = &group.group;
+            let name = &group.group_id;
             if group.members > 0 || name.starts_with(CHECKPOINT_GROUP_PREFIX) {
                 continue;
             }

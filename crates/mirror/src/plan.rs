@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 
-use timberline_client::{PartitionState, Reason};
+use timberline_client::Reason;
+use timberline_client::v1::PartitionState;
 
 use crate::groups::is_checkpoint_group;
 use crate::labels::group_label;
@@ -202,8 +203,8 @@ impl Mirror {
                 let mut found = settings::differences(&source, &target.config);
                 found.extend(settings::shorter_defaults(&source, &target.config));
                 found.extend(settings::alterations(&target.config));
-                found.extend(partition_count_note(target.topic.partitions.len(), count));
-                let (readable, all) = (target.partitions.len(), target.topic.partitions.len());
+                found.extend(partition_count_note(target.topic().partitions.len(), count));
+                let (readable, all) = (target.partitions.len(), target.topic().partitions.len());
                 if readable < all {
                     found.push(format!("only {readable} of {all} partitions can be read in the target; the others are not checked"));
                 }

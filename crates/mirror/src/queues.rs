@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use timberline_client::v1::DescribeQueueResponse;
 use timberline_client::{
-    Admin, ConfigChange, ConfigSource, DEAD_LETTER_TOPIC, Error as ClientError, QueueDescription,
-    Reason, ResetTarget, ResetTo,
+    Admin, ConfigChange, ConfigSource, DEAD_LETTER_TOPIC, Error as ClientError, Reason,
+    ResetTarget, ResetTo,
 };
 
 use crate::Error;
@@ -31,18 +32,21 @@ pub(crate) struct CopiedQueue {
 pub(crate) async fn describe(
     admin: &Admin,
     group: &str,
-) -> Result<Option<QueueDescription>, ClientError> {
+) -> Result<Option<DescribeQueueResponse>, ClientError> {
     match admin.describe_queue(group).await {
         Err(error) if error.reason() == Some(Reason::UnknownGroup) => Ok(None),
         described => described.map(Some),
     }
 }
 
-fn has_consumed(queue: &QueueDescription) -> bool {
+fn has_consumed(queue: &DescribeQueueResponse) -> bool {
     let mut partitions = queue.partitions.iter();
     queue.workers > 0
         || partitions.any(|at| {
-            let finished = at.accepted + at.dead_lettered + at.dropped + at.discarded;
+            let finished = at.totals().accepted
+                + at.totals().dead_lettered
+                + at.totals().dropped
+                + at.totals().discarded;
             finished + at.locked + at.retrying + at.dead_letters_pending > 0
         })
 }
@@ -150,7 +154,7 @@ impl CopiedQueue {
             .iter()
             .zip(admin.reset_queue(group, &targets, false).await?)
         {
-            match outcome.result {
+            match outcome.result() {
                 Ok(_) => {}
                 // Retention has passed the start offset.
                 Err(error) if error.reason == Some(Reason::OffsetOutOfRange) => {
@@ -211,7 +215,7 @@ impl CopiedQueue {
         }
         // An earlier run may have copied these, but an operator may also have set them.
         for entry in admin.describe_queue_config(group).await.unwrap_or_default() {
-            if entry.source == ConfigSource::Topic && !settings.contains_key(&entry.key) {
+            if entry.source() == ConfigSource::Topic && !settings.contains_key(&entry.key) {
                 notes.push(format!(
                     "{}: {}={} is set only in the target",
                     group_label(group),

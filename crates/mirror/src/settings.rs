@@ -408,7 +408,7 @@ pub(crate) fn differences(source: &[Setting], target: &[ConfigEntry]) -> Vec<Str
         }
     };
     let is_set_in_target = |item: &Setting| {
-        (target.iter()).any(|entry| entry.key == item.key && entry.source == ConfigSource::Topic)
+        (target.iter()).any(|entry| entry.key == item.key && entry.source() == ConfigSource::Topic)
     };
     let relevant = (source.iter()).filter(|item| item.is_relevant() || is_set_in_target(item));
     relevant.filter_map(differs).collect()
@@ -673,7 +673,7 @@ mod tests {
     fn a_setting_of_only_the_target_is_a_difference() {
         let source = [setting(TIMESTAMPS, "CreateTime", Origin::BuiltIn)];
         let mut target = entry(TIMESTAMPS, LOG_APPEND_TIME);
-        target.source = ConfigSource::Topic;
+        target.set_source(ConfigSource::Topic);
         assert_eq!(differences(&source, &[target]).len(), 1);
     }
 

@@ -6,10 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::{StreamExt, stream};
-use timberline_client::{
-    Admin, Client, CommittedOffset, ConsumerOptions, Position, Reason, TopicDescription,
-    TopicSelection,
-};
+use timberline_client::v1::{CommittedOffset, DescribeTopicResponse};
+use timberline_client::{Admin, Client, ConsumerOptions, Position, Reason, TopicSelection};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::copy::checkpoint;
@@ -283,18 +281,18 @@ impl Mirror {
         &mut self,
         name: &Arc<str>,
         topic: &Topic,
-    ) -> Result<TopicDescription, Error> {
+    ) -> Result<DescribeTopicResponse, Error> {
         let admin = self.client.admin();
         let count = topic.leaders.len() as i32;
         let is_new = !self.settings.contains_key(name);
         match admin.describe_topic(name).await {
             Ok(mut target_topic) => {
-                if (target_topic.topic.partitions.len() as i32) < count {
+                if (target_topic.topic().partitions.len() as i32) < count {
                     admin.add_partitions(name, count, false).await?;
                     target_topic = admin.describe_topic(name).await?;
                 }
                 // A topic that was recreated during this run can have fewer partitions.
-                let note = partition_count_note(target_topic.topic.partitions.len(), count);
+                let note = partition_count_note(target_topic.topic().partitions.len(), count);
                 self.differences.add(name, Vec::from_iter(note));
                 if is_new {
                     let source_settings = self.source.settings(name).await?;
@@ -337,7 +335,7 @@ impl Mirror {
         &mut self,
         name: &Arc<str>,
         topic: &Topic,
-        target_topic: TopicDescription,
+        target_topic: DescribeTopicResponse,
     ) -> Result<bool, Error> {
         let topic_id = topic.id;
         let stored = self.checkpoints(&[TopicSelection::all(&**name)]).await?;
@@ -440,7 +438,7 @@ impl Mirror {
             let bytes_max = bytes_max.unwrap_or(usize::MAX);
             let mut partition = Partition::new(
                 key.clone(),
-                target_topic.topic.topic_id,
+                target_topic.topic().id(),
                 positions,
                 written,
                 bytes_max,

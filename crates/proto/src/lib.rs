@@ -6,6 +6,7 @@
 //! and replication formats independent of the API.
 #![forbid(unsafe_code)]
 
+mod accessors;
 pub mod causes;
 pub mod codec;
 pub mod detail;
@@ -16,8 +17,9 @@ pub mod items;
 pub mod levels;
 pub mod pieces;
 pub mod procedures;
-mod unary;
+pub mod unary;
 
+pub use accessors::TopicId;
 pub use packages::internal::v1 as internal;
 pub use packages::v1;
 
@@ -27,6 +29,7 @@ mod packages {
     #[allow(missing_docs, unreachable_pub, clippy::all, rustdoc::all)]
     pub mod v1 {
         include!("generated/timberline.v1.rs");
+        include!("generated/extensions.rs");
     }
 
     pub(super) mod internal {

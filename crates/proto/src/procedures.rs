@@ -1,4 +1,4 @@
-//! Calls that consist of other calls, so that every interface shares their rules (ADR 0071).
+//! Calls that consist of other calls, so that every interface shares their rules.
 //!
 //! A broker runs them in the caller's session.
 

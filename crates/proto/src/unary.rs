@@ -3,13 +3,41 @@
 
 use bytes::{Buf, Bytes};
 use prost::Message;
+use tonic::client::{Grpc, GrpcService};
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic::codegen::BoxFuture;
+use tonic::codegen::{Body, BoxFuture, StdError};
 use tonic::server::UnaryService;
 use tonic::{Request, Response, Status};
 
 use crate::codec::buffers;
 use crate::items::{decode, decode_measured, measure, reserve};
+
+/// The request of a unary call of the API for clients.
+pub trait Unary: Message + Clone + 'static {
+    /// The call's response.
+    type Response: Message + Default + 'static;
+    /// The call's HTTP path, which ends with its name.
+    const PATH: &'static str;
+}
+
+/// Makes the call to which a request belongs.
+///
+/// # Errors
+/// The status of the call.
+pub async fn call<R: Unary, T>(
+    mut grpc: Grpc<T>,
+    request: R,
+) -> Result<Response<R::Response>, Status>
+where
+    T: GrpcService<tonic::body::Body, Error: Into<StdError>>,
+    T::ResponseBody: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + 'static,
+{
+    (grpc.ready().await)
+        .map_err(|error| Status::unknown(format!("Service was not ready: {}", error.into())))?;
+    let path = http::uri::PathAndQuery::from_static(R::PATH);
+    let request = Request::new(Outgoing::new(request));
+    decode_response(grpc.unary(request, path, UntypedCodec).await?)
+}
 
 /// A message of any type.
 pub(crate) struct Outgoing(Box<dyn FnOnce(&mut EncodeBuf<'_>) + Send + Sync>);

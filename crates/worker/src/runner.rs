@@ -96,7 +96,7 @@ impl<'a, O> Runner<'a, O> {
             (&shared.member, &shared.setup.options, recorder.partition);
         if io
             .wait_running(member.client.metadata(&member.topic))??
-            .topic_id
+            .id()
             != shared.topic_id
         {
             return Err(Error::Incompatible(format!(

@@ -81,7 +81,7 @@ impl<O: 'static> Worker<O> {
         let identity = Identity {
             job: job.name.clone(),
             topic: job.topic.clone(),
-            topic_id: topic.topic_id.to_string(),
+            topic_id: topic.id().to_string(),
             partitions: topic.partitions.len(),
         };
         identity.establish(&options).await?;
@@ -111,7 +111,7 @@ impl<O: 'static> Worker<O> {
             }),
             output,
             member,
-            topic_id: topic.topic_id,
+            topic_id: topic.id(),
             partitions: AtomicUsize::new(0),
         });
         let supervisor = Supervisor {

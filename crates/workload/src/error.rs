@@ -105,7 +105,7 @@ pub enum Error {
 
 impl Error {
     /// Creates a broker process error that includes the tail of its log.
-    pub(crate) fn process(what: String, log: &Path) -> Error {
+    pub fn process(what: String, log: &Path) -> Error {
         Error::Process {
             what,
             log: log.to_owned(),
@@ -113,14 +113,14 @@ impl Error {
         }
     }
 
-    pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Error {
+    pub fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Error {
         let what = what.into();
         move |source| Error::Io { what, source }
     }
 }
 
 /// The last lines of a log.
-pub(crate) fn tail_of(log: &Path) -> String {
+pub fn tail_of(log: &Path) -> String {
     use std::io::{Read, Seek, SeekFrom};
     let mut bytes = Vec::new();
     let read = File::open(log).and_then(|mut file| {

@@ -6,7 +6,6 @@
 //!   corruption.
 //! - [`Cluster`]: broker processes on loopback that can be killed, stopped, paused and restarted.
 //! - [`drill`]: injects a failure under load and measures its impact.
-//! - [`history`]: checks the transaction history that clients observed.
 //! - [`demo`]: sends a file through three brokers, kills one midway and reads the file back.
 //!
 //! **Invariants.** Measurements are conservative: latency starts at a record's scheduled time, or
@@ -16,35 +15,34 @@
 //! Load is generated through the client library and the Kafka protocol. This crate prints nothing;
 //! `cli` does.
 #![forbid(unsafe_code)]
+#![allow(missing_docs, reason = "only the CLI and the tests use this crate")]
 
 pub mod bench;
 mod cluster;
 pub mod demo;
 pub mod drill;
 mod error;
-pub mod history;
 mod identity;
 mod latency;
 mod ledger;
 mod link;
-mod observer;
+pub mod observer;
 mod payload;
 mod ports;
 mod process;
 mod pump;
-mod relay;
-mod scrape;
-mod usage;
+pub mod relay;
+pub mod scrape;
 
 pub use cluster::{BROKERS_MAX, Cluster, ClusterOptions};
-pub use error::{Error, Result};
+pub use error::{Error, Result, tail_of};
 pub use identity::{ProcessIdentity, ProcessState};
 pub use latency::{Latencies, LatencySummary};
 pub use ledger::{Digest, Ledger, Verdict};
 pub use link::LinkShape;
 pub use payload::Payloads;
 pub use ports::{BASE_PORT, BrokerAddresses};
-pub use process::{BrokerProcess, BrokerSpec, REMOVED_EXIT_CODE, administrator};
+pub use process::{BrokerProcess, BrokerSpec, REMOVED_EXIT_CODE, administrator, open_log};
 pub use pump::{Ack, FAILURES_MAX, FailedRecord, Outcomes, Pump, PumpOptions, Tally};
 
 /// A callback for progress events. The callback and the workloads' futures are boxed so that the

@@ -86,7 +86,7 @@ impl Window {
 
 /// The links of all brokers.
 #[derive(Debug)]
-pub(crate) struct Links {
+pub struct Links {
     shape: LinkShape,
     /// The outbound and inbound directions of each broker's link.
     brokers: BTreeMap<i32, [Direction; 2]>,

@@ -7,19 +7,19 @@ use timberline_client::{Client, ClientOptions, TopicInfo};
 use crate::error::Result;
 
 /// Poll interval, which trades failover timing precision against broker load.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A short timeout, so that the client quickly fails over from an unresponsive broker.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Polls the cluster for one topic's metadata. Clones share the connection.
 #[derive(Clone)]
-pub(crate) struct Observer {
+pub struct Observer {
     client: Client,
     topic: String,
 }
 
 impl Observer {
-    pub(crate) async fn connect(options: ClientOptions, topic: &str) -> Result<Observer> {
+    pub async fn connect(options: ClientOptions, topic: &str) -> Result<Observer> {
         // Disable the metadata cache.
         let options = options
             .metadata_max_age(Duration::ZERO)
@@ -32,12 +32,12 @@ impl Observer {
     }
 
     /// Fetches the topic's current metadata.
-    pub(crate) async fn fetch(&self) -> Result<TopicInfo> {
+    pub async fn fetch(&self) -> Result<TopicInfo> {
         self.fetch_topic(&self.topic).await
     }
 
     /// Fetches another topic's metadata.
-    pub(crate) async fn fetch_topic(&self, topic: &str) -> Result<TopicInfo> {
+    pub async fn fetch_topic(&self, topic: &str) -> Result<TopicInfo> {
         Ok(self.client.metadata(topic).await?)
     }
 
@@ -68,7 +68,7 @@ pub(crate) fn is_led_without(topic: &TopicInfo, gone: &[i32]) -> bool {
 }
 
 /// Whether every partition has a leader and a full set of in-sync replicas.
-pub(crate) fn is_fully_replicated(topic: &TopicInfo, replicas: usize) -> bool {
+pub fn is_fully_replicated(topic: &TopicInfo, replicas: usize) -> bool {
     topic.partitions.iter().all(|info| {
         info.leader_id.is_some()
             && info.replicas.len() >= replicas

@@ -300,7 +300,7 @@ impl BrokerProcess {
         self.identity.clone()
     }
 
-    pub(crate) fn failed(&self, message: String) -> Error {
+    pub fn failed(&self, message: String) -> Error {
         Error::process(message, &self.log)
     }
 }
@@ -352,7 +352,7 @@ pub fn administrator(certificates: &Path) -> Result<ClientTls> {
     tls.map_err(|error| Error::Invalid(error.to_string()))
 }
 
-pub(crate) fn open_log(path: &Path) -> Result<File> {
+pub fn open_log(path: &Path) -> Result<File> {
     OpenOptions::new()
         .create(true)
         .append(true)

@@ -37,7 +37,7 @@ type Cuts = BTreeMap<i32, (bool, bool)>;
 type Processes = Arc<Mutex<BTreeMap<i32, u32>>>;
 
 /// One relay per broker. Dropping this value closes all connections.
-pub(crate) struct Relays {
+pub struct Relays {
     addresses: BTreeMap<i32, SocketAddr>,
     cuts: watch::Sender<Cuts>,
     processes: Processes,
@@ -49,7 +49,7 @@ impl Relays {
     ///
     /// # Errors
     /// [`Error::Io`]: no port is free.
-    pub(crate) async fn start(
+    pub async fn start(
         brokers: impl IntoIterator<Item = (i32, SocketAddr)>,
         links: Option<Arc<Links>>,
     ) -> Result<Relays> {
@@ -79,12 +79,12 @@ impl Relays {
     }
 
     /// The address that a broker should advertise to its peers.
-    pub(crate) fn address(&self, broker: i32) -> Option<SocketAddr> {
+    pub fn address(&self, broker: i32) -> Option<SocketAddr> {
         self.addresses.get(&broker).copied()
     }
 
     /// Registers the process ID of a started broker.
-    pub(crate) fn started(&self, broker: i32, pid: u32) {
+    pub fn started(&self, broker: i32, pid: u32) {
         let mut processes = self
             .processes
             .lock()
@@ -93,7 +93,7 @@ impl Relays {
     }
 
     /// Blocks or restores a broker's outbound (`from`) and inbound (`to`) peer traffic.
-    pub(crate) fn cut(&self, broker: i32, from: bool, to: bool) {
+    pub fn cut(&self, broker: i32, from: bool, to: bool) {
         self.cuts.send_modify(|cuts| {
             cuts.insert(broker, (from, to));
         });

@@ -10,7 +10,7 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// Returns the value of a series, or `None` if it is unavailable. `series` must match the broker's
 /// format exactly: `name{label="value"}`.
-pub(crate) async fn metric(http: SocketAddr, series: &str) -> Option<f64> {
+pub async fn metric(http: SocketAddr, series: &str) -> Option<f64> {
     let address = http.to_string();
     let response = timberline_tls::http::get(&address, "/metrics", None, None, RESPONSE_BYTES_MAX);
     let (_, body) = tokio::time::timeout(TIMEOUT, response).await.ok()?.ok()?;

@@ -43,7 +43,7 @@ export async function signOn(browser, { provider, port, upstream, certificates }
     '":443"': `"127.0.0.1:${port}"`,
     '"console.': `"${certificates}/broker.`,
   };
-  const [, documented] = /```toml\n(provider =[^`]*)```/.exec(readFileSync("docs/reference/console.md", "utf8"));
+  const [, documented] = /```toml\n(provider =[^`]*)```/.exec(readFileSync("docs/using/console.md", "utf8"));
   const file = join(WORK, "proxy.cfg");
   writeFileSync(file, Object.entries(replacements).reduce((text, [from, to]) => text.replaceAll(from, to), documented));
   const env = { SSL_CERT_FILE: `${certificates}/ca.pem`, OAUTH2_PROXY_CLIENT_SECRET: "unused", OAUTH2_PROXY_COOKIE_SECRET: randomBytes(16).toString("hex") };

@@ -71,7 +71,7 @@ class Release:
             wait_for("the broker", lambda: cluster.check_running() or http_get(cluster.port(1, HTTP), "/readyz"))
             result = cluster.run("topic", "create", "salaries", "--tls-ca", home / "ca.pem")
             assert result.returncode == 0 or "authenticat" in result.stderr.lower(), result.stderr
-            # The check that deploy/README.md recommends.
+            # The check that CHANGELOG.md recommends.
             url = f"https://localhost:{cluster.port(1, HTTP)}/debug/config"
             assert self.run("curl", "-so/dev/null", "-w%{http_code}", "--cacert", home / "ca.pem", url) == ("401" if result.returncode else "200")
             return result.returncode == 0

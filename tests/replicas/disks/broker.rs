@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use timberline_cluster::simulated::{Bug, Follower, ShardRequest, metadata_log};
 use timberline_consensus::{Envelope, Timing};
-use timberline_node::simulated::{Bug, Follower, ShardRequest, metadata_log};
 use timberline_replica::{Now, Permit, Replicas, Settings};
 use timberline_storage::disk::{Disk, FaultDisk};
 use timberline_storage::{JOURNAL_BYTES_MIN, LogConfig, RaftLog, ReplicaId, Store, StoreOptions};

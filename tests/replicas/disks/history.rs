@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Instant;
 
 use harness::rng::Rng;
+use timberline_cluster::simulated::{Bug, Step, next_step};
 use timberline_consensus::Envelope;
-use timberline_node::simulated::{Bug, Step, next_step};
 use timberline_record::{Batch, BatchBuilder, Codec, Limits, TimestampType};
 use timberline_replica::{Now, SendCapacity, TICK, WriteOptions};
 use timberline_state::metadata::control::{self, Action, SoftState};

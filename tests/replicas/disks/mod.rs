@@ -19,7 +19,7 @@ mod decided;
 mod history;
 mod host;
 
-use timberline_node::simulated::Bug;
+use timberline_cluster::simulated::Bug;
 
 use crate::scenario::{self, Scenario};
 use history::{History, Stats};

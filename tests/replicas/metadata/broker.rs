@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use timberline_node::simulated::{Bug, Follower, ShardRequest, metadata_config, metadata_log};
+use timberline_cluster::simulated::{Bug, Follower, ShardRequest, metadata_config, metadata_log};
 use timberline_replica::LogGroup;
 use timberline_state::topic::config::{Defaults, TopicConfig};
 use timberline_storage::disk::{Disk, FaultDisk};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use harness::rng::Rng;
-use timberline_node::simulated::{Bug, metadata_log};
+use timberline_cluster::simulated::{Bug, metadata_log};
 use timberline_storage::RaftLog;
 
 use super::agreed::Agreed;

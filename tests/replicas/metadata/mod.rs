@@ -19,7 +19,7 @@ mod history;
 mod repair;
 mod ship;
 
-use timberline_node::simulated::Bug;
+use timberline_cluster::simulated::Bug;
 
 use crate::scenario::{self, Scenario};
 use history::{History, Stats};

@@ -10,8 +10,8 @@ use timberline_record::{Batch, BatchBuilder, BatchOptions, ProducerStamp};
 use timberline_state::transactions::api::{
     Identity, Input, Participant, TransactionRejection, TransactionResponse,
 };
-use timberline_workload::history::{Ending, WrittenTransaction};
 
+use super::history::{Ending, WrittenTransaction};
 use super::leaders::Sent;
 use super::{Caller, IDS, Step};
 use crate::checker::Check;

@@ -2,7 +2,7 @@
 //! read-committed consumers.
 //!
 //! The real coordinator runs on a modeled log. Its messages are lost, duplicated and delayed. Once
-//! all transactions have ended, the checker of `timberline drill transactions` verifies the
+//! all transactions have ended, the checker in `history` verifies the
 //! history.
 //!
 //! The actors are in `clients`, `coordinator`, `leaders` and `readers`; `injected` tests injected
@@ -10,6 +10,7 @@
 
 mod clients;
 mod coordinator;
+mod history;
 mod injected;
 mod leaders;
 mod readers;
@@ -18,10 +19,10 @@ use std::collections::BTreeMap;
 
 use harness::rng::Rng;
 use timberline_state::transactions::api::{Input, TransactionResponse};
-use timberline_workload::history::{Ending, History};
 
 use self::clients::Client;
 use self::coordinator::Coordinator;
+use self::history::{Ending, History};
 use self::leaders::{MarkerRequest, Sent};
 pub(crate) use self::readers::values;
 use crate::checker::{Check, ensure};

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use timberline_consensus::NodeId;
 use timberline_record::{Batch, Limits};
 use timberline_storage::{AbortedOutcome, Error, RaftLog, ReadOutcome, remove_aborted};
-use timberline_workload::history::LiveRead;
 
+use super::history::LiveRead;
 use crate::checker::{Check, ensure};
 use crate::tiering::next_offset;
 use crate::world::World;

@@ -17,6 +17,7 @@ pub use addresses::{base_port, free_address};
 pub use embedded::{BrokerRuntime, EmbeddedBroker};
 pub use processes::{
     PROFILE, SingleBroker, example, isolated_command, plan_cluster, start_broker, start_cluster,
+    timberline,
 };
 pub use report::{failure_report, watch_process, watch_stopped_cluster};
 pub use wait::{TEST_TIMEOUT, until, until_true, wait_for};

@@ -33,7 +33,7 @@ static BINARIES: LazyLock<PathBuf> = LazyLock::new(|| {
 });
 
 /// The binary in `TIMBERLINE`, or the workspace's, which is built if it is missing.
-fn timberline() -> PathBuf {
+pub fn timberline() -> PathBuf {
     let binary =
         std::env::var_os("TIMBERLINE").map_or_else(|| BINARIES.join("timberline"), PathBuf::from);
     if !binary.exists() {
@@ -62,7 +62,7 @@ pub fn example(name: &str) -> PathBuf {
     let binary = BINARIES.join("examples").join(name);
     assert!(
         binary.exists(),
-        "run `cargo test --workspace --no-run` to build the example {name}"
+        "run `cargo build --workspace --profile test --examples` to build the example {name}"
     );
     binary
 }

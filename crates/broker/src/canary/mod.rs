@@ -21,8 +21,8 @@ use std::time::Duration;
 use tokio::task::AbortHandle;
 
 use probe::{Outcome, Probe};
-use timberline_node::config::AccessMode;
-use timberline_node::{CanaryTopic, Node, Phase, Task};
+use timberline_service::config::AccessMode;
+use timberline_service::{CanaryTopic, Node, Phase, Task};
 use timberline_tls::BrokerTls;
 
 pub(crate) const KAFKA_CLIENT_ID: &str = "canary";

@@ -18,8 +18,8 @@ use timberline_runtime::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
 use super::kafka::Connection;
-use timberline_node::CanaryTopic;
-use timberline_node::config::CanarySection;
+use timberline_service::CanaryTopic;
+use timberline_service::config::CanarySection;
 use timberline_state::metadata::table::id_bytes;
 use timberline_tls::{BrokerTls, Outgoing, dial};
 

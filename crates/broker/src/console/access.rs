@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use timberline_node::{Operation, Overview};
+use timberline_json as json;
 use timberline_proto::error::ApiError;
 use timberline_proto::v1::ListQuotasRequest;
+use timberline_service::{Operation, Overview};
 use timberline_state::access::{AccessRequest, AclIndex, AclResource, CLUSTER, Decision};
 
 use crate::config::AccessMode;
@@ -95,15 +96,7 @@ pub(super) async fn page(cluster: &Overview, filter: &str, topic: &str) -> Resul
                 || quota.user().contains(filter)
                 || quota.client_id().contains(filter)
         })
-        .map(|quota| {
-            json!({
-                "user": quota.user,
-                "client_id": quota.client_id,
-                "produce_bytes": quota.produce_bytes,
-                "consume_bytes": quota.consume_bytes,
-                "request_ms": quota.request_micros.map(|micros| micros as f64 / 1000.0),
-            })
-        });
+        .map(json::of);
     Ok(json!({
         "me": cluster.me(),
         "is_enforced": settings.mode == AccessMode::Enforce,

@@ -1,9 +1,10 @@
 //! The page of restore points, restores and the store.
 
 use serde_json::{Value, json};
-use timberline_node::{Operation, Overview, Resource};
+use timberline_json as json;
 use timberline_proto::error::ApiError;
 use timberline_proto::v1::{DescribeRoleRequest, ListRestorePointsRequest, ListRestoresRequest};
+use timberline_service::{Operation, Overview, Resource};
 
 use super::{Console, health};
 
@@ -14,15 +15,7 @@ const STORE_TASKS: [&str; 4] = ["store", "tiering", "backup", "restore"];
 
 pub(super) async fn page(console: &Console, cluster: &Overview) -> Result<Value, ApiError> {
     let role = cluster.call(DescribeRoleRequest {}).await?.status;
-    let role = role.filter(|role| !role.peer_url.is_empty()).map(|role| {
-        let state = role.state().as_str_name().trim_start_matches("ROLE_STATE_");
-        json!({
-            "state": state.to_lowercase(),
-            "peer_url": role.peer_url,
-            "loss_ms": role.loss_ms,
-            "problems": role.problems,
-        })
-    });
+    let role = role.filter(|role| !role.peer_url.is_empty());
     let (listed, restores) = tokio::try_join!(
         cluster.call(ListRestorePointsRequest {}),
         cluster.call(ListRestoresRequest {})
@@ -30,30 +23,9 @@ pub(super) async fn page(console: &Console, cluster: &Overview) -> Result<Value,
     let newest_first = listed.points.iter().rev().enumerate();
     let points = newest_first
         .filter(|(at, point)| *at < LISTED_MAX || point.pinned)
-        .map(|(_, point)| {
-            json!({
-                "number": point.number,
-                "time_ms": point.time_ms,
-                "pinned": point.pinned,
-                "verified_ms": point.verified_ms,
-                "damage": point.damage,
-                "abandoned": point.abandoned,
-                "sources": point.sources,
-            })
-        });
+        .map(|(_, point)| point);
     let mut topics = restores.topics;
     topics.sort_by_key(|status| (status.error.is_empty(), status.copied));
-    let restores = topics.iter().take(LISTED_MAX).map(|status| {
-        json!({
-            "topic": status.topic,
-            "point": status.point.as_ref().map(|point| point.number),
-            "loading_partitions": status.loading_partitions,
-            "pending_bytes": status.pending_bytes,
-            "copied": status.copied,
-            "retention_paused": status.retention_paused,
-            "error": status.error,
-        })
-    });
     let (brokers, live) = (cluster.brokers(), cluster.live_brokers());
     let history = console.history.lock();
     let brokers = brokers.keys().map(|id| {
@@ -70,14 +42,14 @@ pub(super) async fn page(console: &Console, cluster: &Overview) -> Result<Value,
         "me": cluster.me(),
         "url": listed.url,
         "problem": listed.problem,
-        "role": role,
+        "role": role.as_ref().map(json::of),
         "may_change": cluster.may(Operation::Alter, Resource::Cluster),
         "brokers": Value::from_iter(brokers),
-        "points": Value::from_iter(points),
+        "points": json::list(points),
         "points_count": listed.points.len(),
         "damaged_count": listed.points.iter().filter(|point| !point.damage.is_empty()).count(),
         "oldest_ms": listed.points.first().map(|point| point.time_ms),
-        "restores": Value::from_iter(restores),
+        "restores": json::list(topics.iter().take(LISTED_MAX)),
         "restores_count": topics.len(),
     }))
 }

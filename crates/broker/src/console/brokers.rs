@@ -13,7 +13,7 @@ use super::Console;
 use super::history::{History, SAMPLE_MS, Series};
 use super::request::WritePermit;
 use super::response::{encoded, json};
-use timberline_node::{Operation, Overview, Resource};
+use timberline_service::{Operation, Overview, Resource};
 use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{Broker, BrokerState};
 
@@ -99,7 +99,7 @@ impl Card {
                 .filter(|address| !address.is_empty())
                 .cloned()
                 .collect(),
-            version: address(timberline_node::version::current(), &broker.version),
+            version: address(timberline_service::version::current(), &broker.version),
             writable: status.map(|entry| entry.writable),
             started_at_ms: sampled.map(|entry| entry.started_at_ms),
             disk_free_bytes: status.and_then(|entry| entry.disk_free_bytes),

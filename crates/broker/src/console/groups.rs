@@ -4,16 +4,17 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 use serde_json::{Value, json};
+use timberline_json as json;
 use timberline_proto::error::ApiError;
-use timberline_proto::v1::{ExplainGroupRequest, GroupFinding, GroupPartition, TopicPartitions};
+use timberline_proto::v1::{
+    AffectedPartition, ExplainGroupRequest, ExplainGroupResponse, TopicPartitions,
+};
 use uuid::Uuid;
 
 use super::Console;
-use super::history::{
-    GROUPS_MAX, GroupChange, GroupHistory, History, SAMPLE_MS, Series, state_name,
-};
+use super::history::{GROUPS_MAX, GroupHistory, History, SAMPLE_MS, Series};
 use super::lag::{self, lag_of};
-use timberline_node::{Operation, Overview, Resource};
+use timberline_service::{Operation, Overview, Resource};
 use timberline_state::metadata::table::topic_id;
 
 /// Maximum number of groups listed.
@@ -76,7 +77,7 @@ pub(super) fn request_samples(
     count: usize,
 ) -> Vec<String> {
     let (history, mut unsampled) = (&mut *console.history.lock(), 0);
-    let (mut partial, mut age_ms, now_ms) = (0, 0, timberline_node::now_ms());
+    let (mut partial, mut age_ms, now_ms) = (0, 0, timberline_service::now_ms());
     let matching = history
         .group_ids
         .iter()
@@ -157,7 +158,7 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str) -> List 
             .collect();
         Row {
             id: id.clone(),
-            state: state_name(last.state()),
+            state: last.state().as_str(),
             members: last.members.len(),
             coordinator: last.coordinator_id,
             lag,
@@ -183,214 +184,90 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str) -> List 
     }
 }
 
-#[derive(Serialize)]
-pub(super) struct GroupPage {
-    me: i32,
-    sample_ms: u64,
-    id: String,
-    state: &'static str,
-    assignor: String,
-    epoch: i64,
-    coordinator: i32,
-    lag: Option<i64>,
-    lag_ms: Option<i64>,
-    members: Vec<Member>,
-    partitions: Vec<PartitionRow>,
-    partitions_count: usize,
-    lag_chart: Series<i64>,
-    lag_ms_chart: Series<i64>,
-    /// The group's recent changes, newest first.
-    changes: Vec<GroupChange>,
-    explanation: Value,
-    dead_letter_topic: String,
-    reopened: i32,
-    may_reset: bool,
-    /// The group's topics that the visitor may read, which a reset requires.
-    readable_topics: BTreeSet<String>,
-}
-
-#[derive(Serialize)]
-struct Member {
-    id: String,
-    instance: Option<String>,
-    client: String,
-    address: String,
-    rack: String,
-    epoch: i64,
-    connected: bool,
-    assigned: Vec<Assigned>,
-    /// Whether the member still has partitions to release or acquire.
-    moving: bool,
-}
-
-#[derive(Serialize)]
-struct Assigned {
-    topic: String,
-    partitions: Vec<i32>,
-}
-
-#[derive(Serialize)]
-struct PartitionRow {
-    topic: String,
-    partition: i32,
-    member: String,
-    committed: Option<i64>,
-    committed_at_ms: Option<i64>,
-    metadata: String,
-    start: Option<i64>,
-    end: Option<i64>,
-    lag: Option<i64>,
-    lag_ms: Option<i64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<String>,
-}
-
-impl PartitionRow {
-    fn of(entry: GroupPartition) -> PartitionRow {
-        PartitionRow {
-            topic: entry.topic,
-            partition: entry.partition,
-            member: entry.member_id,
-            committed: entry.committed_offset,
-            committed_at_ms: entry.committed_at_ms,
-            metadata: entry.metadata,
-            start: entry.log_start_offset,
-            end: entry.end_offset,
-            lag: entry.lag,
-            lag_ms: entry.lag_ms,
-            error: entry.error.map(|error| error.message),
-        }
-    }
-}
-
-fn assigned(cluster: &Overview, all: &[TopicPartitions]) -> Vec<Assigned> {
+/// Names the topics of an assignment. One that the visitor may not see has its ID as its name.
+fn name_topics(cluster: &Overview, assignment: &mut [TopicPartitions]) {
     let table = cluster.table();
-    let name = |bytes: &[u8]| {
-        let id: Uuid = topic_id(bytes).unwrap_or_default();
+    for entry in assignment {
+        let id: Uuid = topic_id(&entry.topic_id).unwrap_or_default();
         let known = table
             .topic(id)
             .filter(|topic| cluster.shows(Resource::Topic(&topic.name)));
-        known.map_or_else(|| id.to_string(), |topic| topic.name.clone())
-    };
-    let all = all.iter().map(|entry| Assigned {
-        topic: name(&entry.topic_id),
-        partitions: entry.partitions.clone(),
-    });
-    let mut all: Vec<Assigned> = all.collect();
-    all.sort_by(|a, b| a.topic.cmp(&b.topic));
-    all
+        entry.topic = known.map_or_else(|| id.to_string(), |topic| topic.name.clone());
+    }
 }
 
-/// The diagnosis, with the fields of `timberline group explain -o json`, and the remedies.
+/// The diagnosis, as `timberline group explain -o json` shows it.
 pub(super) async fn explain(cluster: &Overview, id: &str) -> Value {
-    let finding = |finding: GroupFinding| {
-        let partitions = finding
-            .partitions
-            .iter()
-            .map(|at| json!({"topic": at.topic, "partition": at.partition, "offset": at.offset}));
-        let may_configure = finding
-            .partitions
-            .first()
-            .is_some_and(|at| cluster.may(Operation::AlterConfigs, Resource::Topic(&at.topic)));
-        json!({
-            "may_configure": may_configure,
-            "cause": finding.cause,
-            "summary": finding.summary,
-            "evidence": finding.evidence,
-            "advice": finding.advice,
-            "command": finding.command,
-            "partitions": partitions.collect::<Value>(),
-            "remedies": finding.remedies().map(|remedy| remedy.as_str_name()).collect::<Value>(),
-            "catch_up_ms": finding.catch_up_ms,
-        })
+    let request = ExplainGroupRequest {
+        group_id: id.to_owned(),
+        max_delay_ms: 0,
     };
-    match cluster
-        .call(ExplainGroupRequest {
-            group_id: id.to_owned(),
-            max_delay_ms: 0,
-        })
+    let response = cluster
+        .call(request)
         .await
-    {
-        Ok(response) => json!({
-            "status": response.status,
-            "summary": response.summary,
-            "findings": response.findings.into_iter().map(finding).collect::<Value>(),
-            "notes": response.notes,
-        }),
-        Err(error) => {
-            json!({"status": "unknown", "summary": error.message, "findings": [], "notes": []})
-        }
+        .unwrap_or_else(|error| ExplainGroupResponse {
+            status: "unknown".to_owned(),
+            summary: error.message,
+            ..ExplainGroupResponse::default()
+        });
+    let mut explanation = json::of(&response);
+    for (index, finding) in response.findings.iter().enumerate() {
+        let may_configure = |at: &AffectedPartition| {
+            cluster.may(Operation::AlterConfigs, Resource::Topic(&at.topic))
+        };
+        explanation["findings"][index]["may_configure"] =
+            finding.partitions.first().is_some_and(may_configure).into();
     }
+    explanation
 }
 
 pub(super) async fn details(
     console: &Console,
     cluster: &Overview,
     id: &str,
-) -> Result<GroupPage, ApiError> {
+) -> Result<Value, ApiError> {
     let (group, explanation) =
         tokio::join!(lag::describe(cluster, id.to_owned()), explain(cluster, id));
-    let group = group?;
+    let mut group = group?;
     let (lag, lag_ms) = lag_of(&group);
-    let state = state_name(group.state());
     // Lock order: resolving topic names locks the cluster metadata, which must happen before the
     // sample history is locked.
-    let members = group.members.into_iter().map(|entry| Member {
-        assigned: assigned(cluster, &entry.assigned),
-        moving: entry.assigned != entry.target,
-        id: entry.member_id,
-        instance: entry.instance_id,
-        client: entry.client_id,
-        address: entry.client_address,
-        rack: entry.rack,
-        epoch: entry.member_epoch,
-        connected: entry.connected,
-    });
-    let members: Vec<Member> = members.collect();
+    for member in &mut group.members {
+        name_topics(cluster, &mut member.assigned);
+        name_topics(cluster, &mut member.target);
+    }
     let topics = BTreeSet::from_iter(group.partitions.iter().map(|entry| entry.topic.clone()));
     let may_read = |topic: &String| cluster.may(Operation::Read, Resource::Topic(topic));
     let readable_topics: BTreeSet<String> = topics.into_iter().filter(may_read).collect();
     let may_reset = cluster.may(Operation::Read, Resource::Group(id))
         && (group.partitions.is_empty() || !readable_topics.is_empty());
-    let partitions_count = group.partitions.len();
-    let mut partitions: Vec<PartitionRow> =
-        group.partitions.into_iter().map(PartitionRow::of).collect();
+    let (partitions_count, partitions) = (group.partitions.len(), &mut group.partitions);
     if partitions_count > PARTITIONS_MAX {
         partitions.sort_by_key(|entry| std::cmp::Reverse(entry.lag));
         partitions.truncate(PARTITIONS_MAX);
         partitions.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
     }
-    let history = console.history.lock();
-    let group_history = history
+    let described = json::of(&group);
+    let (history, unsampled) = (console.history.lock(), GroupHistory::default());
+    let sampled = history
         .groups
         .get(id)
         .filter(|sampled| !has_hidden_topics(cluster, sampled));
-    Ok(GroupPage {
-        dead_letter_topic: group.dead_letter_topic,
-        reopened: group.reopened_records,
-        may_reset,
-        readable_topics,
-        explanation,
-        me: cluster.me(),
-        sample_ms: SAMPLE_MS,
-        id: group.group_id,
-        state,
-        assignor: group.assignor,
-        epoch: group.group_epoch,
-        coordinator: group.coordinator_id,
-        lag,
-        lag_ms,
-        members,
-        partitions,
-        partitions_count,
-        lag_chart: group_history
-            .map(|entry| entry.lag.clone())
-            .unwrap_or_default(),
-        lag_ms_chart: group_history
-            .map(|entry| entry.lag_ms.clone())
-            .unwrap_or_default(),
-        changes: group_history
-            .map(|entry| entry.changes.iter().rev().cloned().collect())
-            .unwrap_or_default(),
-    })
+    let sampled = sampled.unwrap_or(&unsampled);
+    let page = json!({
+        "me": cluster.me(),
+        "sample_ms": SAMPLE_MS,
+        "id": group.group_id,
+        "lag": lag,
+        "lag_ms": lag_ms,
+        "partitions_count": partitions_count,
+        "lag_chart": sampled.lag,
+        "lag_ms_chart": sampled.lag_ms,
+        "changes": Vec::from_iter(sampled.changes.iter().rev()),
+        "explanation": explanation,
+        "may_reset": may_reset,
+        // A reset requires the permission to read the topic.
+        "readable_topics": readable_topics,
+    });
+    Ok(json::merged(described, page))
 }

@@ -1,9 +1,9 @@
 //! The brokers' health reports, as `timberline cluster health` shows them.
 
 use serde::Serialize;
-use timberline_node::Overview;
 use timberline_proto::health::{CopyProgress, problems, repair_outlook};
 use timberline_proto::v1::{self, TaskState};
+use timberline_service::Overview;
 
 use super::history::History;
 

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use timberline_proto::internal as pb;
-use timberline_proto::v1::{DescribeGroupResponse, GroupState};
+use timberline_proto::v1::DescribeGroupResponse;
 use uuid::Uuid;
 
 use super::lag::lag_of;
-use timberline_node::{Position, now_ms};
+use timberline_service::{Position, now_ms};
 
 /// Interval between polls for other brokers' events.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -125,18 +125,6 @@ pub(super) struct GroupChange {
     state: &'static str,
 }
 
-/// The state's name in the console and the CLI.
-pub(super) fn state_name(state: GroupState) -> &'static str {
-    match state {
-        GroupState::Unspecified => "unknown",
-        GroupState::Empty => "empty",
-        GroupState::Assigning => "assigning",
-        GroupState::Reconciling => "reconciling",
-        GroupState::Stable => "stable",
-        GroupState::Damaged => "damaged",
-    }
-}
-
 /// A group's latest description and its lag samples.
 #[derive(Default)]
 pub(super) struct GroupHistory {
@@ -223,7 +211,7 @@ fn change(
         left,
         moved: moved.len(),
         members: after.members.len(),
-        state: state_name(after.state()),
+        state: after.state().as_str(),
     })
 }
 

@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use timberline_node::Overview;
+use timberline_json as json;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::v1::{ListQueueRecordsRequest, QueueRecordState, UnfinishedRecord};
+use timberline_proto::v1::{ListQueueRecordsRequest, QueueRecordState};
+use timberline_service::Overview;
 
 use super::queues::describe;
 use super::request::Query;
@@ -13,25 +14,6 @@ use super::request::Query;
 const LISTED_MAX: usize = 50;
 /// No further page is requested after this time.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(5);
-const STATE_PREFIX: &str = "QUEUE_RECORD_STATE_";
-
-pub(super) fn state_of(record: &UnfinishedRecord) -> String {
-    record
-        .state()
-        .as_str_name()
-        .trim_start_matches(STATE_PREFIX)
-        .to_lowercase()
-}
-
-/// Escapes the bytes that are not UTF-8.
-pub(super) fn key_text(key: Option<&[u8]>) -> Option<String> {
-    let chunks = key?.utf8_chunks();
-    Some(
-        chunks
-            .map(|chunk| format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii()))
-            .collect(),
-    )
-}
 
 /// The first read after a queue's reset times out, while the leader reloads its state.
 pub(super) async fn with_retry<T, F: Future<Output = Result<T, ApiError>>>(
@@ -45,8 +27,9 @@ pub(super) async fn with_retry<T, F: Future<Output = Result<T, ApiError>>>(
 
 pub(super) async fn list(cluster: &Overview, id: &str, query: &Query) -> Result<Value, ApiError> {
     query.allow_only(&["state", "key", "topic", "partition", "offset"])?;
-    let state = query.text("state").unwrap_or("unspecified").to_uppercase();
-    let state = QueueRecordState::from_str_name(&format!("{STATE_PREFIX}{state}"));
+    let state = query
+        .text("state")
+        .map_or(Some(QueueRecordState::Unspecified), QueueRecordState::parse);
     let state = state.ok_or_else(|| ApiError::invalid("state", "there is no such state"))?;
     let start = (
         query.text("topic").unwrap_or_default(),
@@ -83,19 +66,10 @@ pub(super) async fn list(cluster: &Overview, id: &str, query: &Query) -> Result<
                     Default::default()
                 });
             next = page.next_offset;
-            records.extend(page.records.iter().map(|record| {
-                json!({
-                    "topic": at.topic,
-                    "partition": at.partition,
-                    "offset": record.offset,
-                    "key": key_text(record.key.as_deref()),
-                    "state": state_of(record),
-                    "attempts": record.attempts,
-                    "holder": record.holder,
-                    "remaining_ms": record.remaining_ms,
-                    "problem": record.problem,
-                })
-            }));
+            let place = json!({"topic": at.topic, "partition": at.partition});
+            records.extend(
+                (page.records.iter()).map(|record| json::merged(place.clone(), json::of(record))),
+            );
         }
     }
     Ok(json!({"records": records, "errors": errors}))

@@ -1,9 +1,9 @@
 //! A group's lag as the console shows it. Only committed offsets count.
 
-use timberline_node::Overview;
 use timberline_proto::error::ApiError;
 use timberline_proto::v1::{DescribeGroupRequest, DescribeGroupResponse, GroupPartition};
 use timberline_record::TotalLag;
+use timberline_service::Overview;
 
 /// Describes a group. Without a committed offset, the lag of a partition that has records is
 /// unknown, because the consumer may have started at its end.

@@ -52,9 +52,8 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_runtime::sync::Mutex;
 use tokio::sync::Semaphore;
 
-use timberline_node::{Caller, Lifecycle, Node, Overview, Resource, Session};
+use timberline_service::{Caller, Lifecycle, Node, Overview, Resource, Session};
 
-pub(crate) use delays::delays_json;
 use history::History;
 use request::WritePermit;
 pub(crate) use request::{Query, check_host, number, segments};

@@ -2,12 +2,13 @@
 
 use futures::{StreamExt, stream};
 use serde_json::{Value, json};
-use timberline_node::{Operation, Overview, Resource};
+use timberline_json as json;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     ConfigSource, DescribeQueueConfigRequest, DescribeQueueRequest, DescribeQueueResponse,
-    ListQueuesRequest, QueuePartition, QueueTotals,
+    ListQueuesRequest,
 };
+use timberline_service::{Operation, Overview, Resource};
 use timberline_state::queues::settings::DEAD_LETTER_TOPIC;
 
 use super::groups::explain;
@@ -31,34 +32,13 @@ pub(super) async fn describe(
 }
 
 fn summary(queue: &DescribeQueueResponse) -> Value {
-    let partitions = || queue.partitions.iter();
-    let sum = |value: fn(&QueuePartition) -> i64| partitions().map(value).sum::<i64>();
-    let total = |value: fn(QueueTotals) -> i64| {
-        partitions()
-            .filter_map(|at| at.totals)
-            .map(value)
-            .sum::<i64>()
-    };
-    let mut topics: Vec<_> = partitions().map(|at| &at.topic).collect();
-    topics.dedup();
-    topics.truncate(LISTED_MAX);
-    json!({
-        "id": queue.group_id,
-        "workers": queue.workers,
-        "topics": topics,
-        "lag": partitions().map(|at| at.lag).sum::<Option<i64>>().filter(|_| !topics.is_empty()),
-        "lag_ms": partitions().filter_map(|at| at.oldest_ms).max(),
-        "locked": sum(|at| at.locked),
-        "retrying": sum(|at| at.retrying),
-        "dead_letters_pending": sum(|at| at.dead_letters_pending),
-        "accepted": total(|totals| totals.accepted),
-        "dead_lettered": total(|totals| totals.dead_lettered),
-        "dropped": total(|totals| totals.dropped),
-        "lost": total(|totals| totals.lost),
-        "discarded": total(|totals| totals.discarded),
-        "awaiting_redrive": queue.awaiting_redrive,
-        "shares_dead_letter_topic": queue.shares_dead_letter_topic,
-    })
+    let mut summary = json::queue(queue);
+    summary["id"] = queue.group_id.as_str().into();
+    summary["topics"] = queue.topics().into_iter().take(LISTED_MAX).collect();
+    if queue.partitions.is_empty() {
+        summary["lag"] = Value::Null;
+    }
+    summary
 }
 
 /// Lists the queues whose ID contains `filter`.
@@ -121,30 +101,13 @@ pub(super) async fn details(cluster: &Overview, id: &str) -> Result<Value, ApiEr
     if queue.partitions.len() > PARTITIONS_MAX {
         queue.partitions.sort_by_key(|at| std::cmp::Reverse(at.lag));
     }
-    let partitions = queue.partitions.into_iter().take(PARTITIONS_MAX).map(|at| {
-        json!({
-            "topic": at.topic,
-            "partition": at.partition,
-            "start": at.start_offset,
-            "end": at.end_offset,
-            "lag": at.lag,
-            "lag_ms": at.oldest_ms,
-            "locked": at.locked,
-            "retrying": at.retrying,
-            "limit": at.limit,
-            "problem": at.error.map_or(at.problem, |error| error.message),
-        })
-    });
-    page["partitions"] = partitions.collect();
+    page["partitions"] = json::list(queue.partitions.iter().take(PARTITIONS_MAX));
     let dead_letters = entries.iter().find(|entry| entry.key == DEAD_LETTER_TOPIC);
     // The default topic is created for the first dead letter.
     let dead_letters = dead_letters.filter(|entry| {
         entry.source() == ConfigSource::Topic || cluster.table().topic_named(&entry.value).is_some()
     });
     page["dead_letter_topic"] = dead_letters.map_or("", |entry| &entry.value).into();
-    let settings = entries.iter().map(|entry| {
-        json!({"key": entry.key, "value": entry.value, "is_set": entry.source() == ConfigSource::Topic, "help": entry.documentation})
-    });
-    page["settings"] = settings.collect();
+    page["settings"] = json::list(&entries);
     Ok(page)
 }

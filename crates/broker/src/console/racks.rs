@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::brokers::Card;
 use super::timeline::TimelineEvent;
 use super::{Console, health};
-use timberline_node::Overview;
+use timberline_service::Overview;
 use timberline_state::metadata::leaders;
 use timberline_state::metadata::leadership::Leadership;
 use timberline_state::metadata::table::{Partition, Table, Topic};

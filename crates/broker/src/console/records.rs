@@ -21,7 +21,7 @@ use super::positions::{PARTITIONS_MAX, RECORDS_MAX, cursors, start_position};
 use super::request::{Query, WritePermit};
 use super::response::{encoded, json};
 use super::topics::{by_name, find_topic};
-use timberline_node::{Operation, Overview, Resource};
+use timberline_service::{Operation, Overview, Resource};
 use timberline_state::metadata::table::{Topic, id_bytes};
 
 const RECORDS_DEFAULT: i32 = 50;

@@ -2,9 +2,9 @@
 
 use axum::http::Uri;
 use axum::response::Response;
-use timberline_node::Session;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::CallRegistryRequest;
+use timberline_service::Session;
 
 use super::response::json;
 

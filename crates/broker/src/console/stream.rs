@@ -18,7 +18,7 @@ use super::Console;
 use super::response::{Failure, encoded};
 use super::view::View;
 use super::watch::OpenStream;
-use timberline_node::{Phase, Session};
+use timberline_service::{Phase, Session};
 
 /// Delay that coalesces a burst of changes.
 const COALESCE_DELAY: Duration = Duration::from_millis(100);

@@ -9,7 +9,7 @@ use timberline_proto::v1::{
 };
 
 use super::Console;
-use timberline_node::Overview;
+use timberline_service::Overview;
 
 /// Maximum events retained.
 const EVENTS_MAX: usize = 2000;

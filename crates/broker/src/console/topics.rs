@@ -14,7 +14,7 @@ use super::Console;
 use super::groups::{request_samples, shown_groups};
 use super::history::{GroupHistory, History, SAMPLE_MS, Series};
 use super::racks::{PartitionView, ReplicaHealth, Role};
-use timberline_node::{Operation, Overview, Resource};
+use timberline_service::{Operation, Overview, Resource};
 use timberline_state::metadata::plan::unknown_topic_named;
 use timberline_state::metadata::table::{Table, Topic, id_bytes};
 use timberline_state::topic::name::is_internal;

@@ -12,7 +12,7 @@ use super::{
     Console, access, backup, brokers, groups, not_found, queues, racks, timeline, topics,
     transactions,
 };
-use timberline_node::{Operation, Overview, Resource};
+use timberline_service::{Operation, Overview, Resource};
 
 /// A console page that can receive live updates.
 #[derive(Clone, Debug, PartialEq)]

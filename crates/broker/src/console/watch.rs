@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::Console;
 use super::brokers::status;
 use super::history::{GROUPS_MAX, POLL_INTERVAL, POLLS_PER_SAMPLE, TOPICS_MAX};
-use timberline_node::{Overview, PositionQuery, Task};
+use timberline_service::{Overview, PositionQuery, Task};
 
 /// Timeout for fetching a broker's events. Short, because viewers wait for it.
 const EVENTS_TIMEOUT: Duration = Duration::from_millis(400);

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures::Stream;
 use prost::Message as _;
-use timberline_node::{ActiveCall, Flow, QueueLimits, QueueWorker, Session};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{ConsumeRequest, ConsumeResponse, consume_request::Kind};
+use timberline_service::{ActiveCall, Flow, QueueLimits, QueueWorker, Session};
 use tonic::{Status, Streaming};
 
 use super::inbound_error;

@@ -15,13 +15,13 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
 use prost::Message as _;
-use timberline_node::{
-    ActiveCall, Flow, Isolation, Next, OffsetBounds, Prepared, ReadOptions, Reader, Session, Signal,
-};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     FetchAssign, FetchData, FetchFailure, FetchGoAway, FetchHello, FetchHelloAck, FetchProgress,
     FetchRemove, FetchRequest, FetchResponse, fetch_request, fetch_response,
+};
+use timberline_service::{
+    ActiveCall, Flow, Isolation, Next, OffsetBounds, Prepared, ReadOptions, Reader, Session, Signal,
 };
 use timberline_state::metadata::table::{id_bytes, topic_id};
 use tonic::Status;

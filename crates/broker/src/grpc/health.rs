@@ -8,8 +8,8 @@ use tokio::sync::Mutex;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use timberline_node::Node;
-use timberline_node::Task;
+use timberline_service::Node;
+use timberline_service::Task;
 
 /// Every service that has a status of its own.
 const SERVICES: &[&str] = &[

@@ -11,8 +11,8 @@ use axum::response::Response;
 use futures::future::{BoxFuture, FutureExt};
 use http::HeaderMap;
 use http_body::Frame;
-use timberline_node::{Caller, Flow, Node, Origin, Session};
 use timberline_proto::error::ApiError;
+use timberline_service::{Caller, Flow, Node, Origin, Session};
 
 use crate::busy::BusyTime;
 use crate::login;

@@ -9,9 +9,9 @@ use std::time::Duration;
 use futures::Stream;
 use futures::future::BoxFuture;
 use prost::Message as _;
-use timberline_node::{ActiveCall, Member, MemberEvent, Session};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{JoinHello, JoinRequest, JoinResponse, join_request};
+use timberline_service::{ActiveCall, Member, MemberEvent, Session};
 use tonic::{Status, Streaming};
 
 use super::inbound_error;

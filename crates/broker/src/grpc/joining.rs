@@ -7,10 +7,10 @@ use std::task::{Context, Poll};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use timberline_node::{Epochs, Session};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::ProduceBatch;
 use timberline_record::BatchHeader;
+use timberline_service::{Epochs, Session};
 use uuid::Uuid;
 
 /// A topic ID and partition number.

@@ -16,7 +16,7 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(2);
 /// Middleware that enforces the deadline and translates tonic's errors.
 pub(super) async fn translate(request: Request, next: Next) -> Response {
     let deadline = deadline(request.headers());
-    let origin = request.extensions().get::<timberline_node::Origin>();
+    let origin = request.extensions().get::<timberline_service::Origin>();
     let peer = origin.map(|origin| origin.address);
     let pending_response = next.run(request);
     let response = match deadline {

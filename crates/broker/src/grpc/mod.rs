@@ -24,7 +24,6 @@ use std::sync::Arc;
 use futures::Stream;
 use futures::future::BoxFuture;
 use prost::Message;
-use timberline_node::{Call, Caller, Node, Session};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::access_service_server::AccessService;
 use timberline_proto::v1::admin_service_server::AdminService;
@@ -41,6 +40,7 @@ use timberline_proto::v1::standby_service_server::StandbyService;
 use timberline_proto::v1::tier_service_server::TierService;
 use timberline_proto::v1::transaction_service_server::TransactionService;
 use timberline_proto::v1::*;
+use timberline_service::{Call, Caller, Node, Session};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 pub(crate) use health::Health;

@@ -12,13 +12,13 @@ use std::time::Instant;
 
 use futures::{Stream, TryFutureExt};
 use prost::Message;
-use timberline_node::{
-    AckSink, ActiveCall, BatchAck, Deferred, Flow, ReplyTo, Session, Submission, WriteOrigin,
-};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     GoAway, Hello, ProduceAck, ProduceBatch, ProduceFailure, ProduceHello, ProduceRequest,
     ProduceResponse, produce_request, produce_response,
+};
+use timberline_service::{
+    AckSink, ActiveCall, BatchAck, Deferred, Flow, ReplyTo, Session, Submission, WriteOrigin,
 };
 use timberline_state::metadata::table::id_bytes;
 use tokio::time::Sleep;

@@ -24,7 +24,7 @@ use tonic::transport::Server;
 
 use super::zero_copy::ZeroCopy;
 use super::{Health, Services, identify, library_errors};
-use timberline_node::{Error, Listener, Node, Phase};
+use timberline_service::{Error, Listener, Node, Phase};
 
 /// HTTP/2 frame size, chosen to fit a batch (RFC 9113 allows up to 16 MiB).
 const FRAME_BYTES: u32 = 1 << 20;

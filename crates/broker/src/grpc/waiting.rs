@@ -4,7 +4,7 @@ use std::convert::Infallible;
 
 use axum::Router;
 use axum::body::Body;
-use timberline_node::Listener;
+use timberline_service::Listener;
 use tonic::transport::Server;
 
 use crate::waiting::WaitingStart;

@@ -39,7 +39,7 @@ impl BufferPool {
     }
 
     /// Frees the unused buffers, until it is aborted.
-    pub(super) async fn evict_periodically(self: Arc<Self>, task: timberline_node::Task) {
+    pub(super) async fn evict_periodically(self: Arc<Self>, task: timberline_service::Task) {
         task.reports_every(UNUSED_MAX);
         loop {
             self.evict(Instant::now());

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use timberline_kafka::messages::{self, api_versions};
 use timberline_kafka::{Api, Code, Head, Request, frame};
-use timberline_node::{ConnectedClient, CountedConnection};
 use timberline_proto::error::Reason;
 use timberline_proto::items;
+use timberline_service::{ConnectedClient, CountedConnection};
 use tokio::sync::SemaphorePermit;
 
 use super::listing::{Library, read_api_versions};

@@ -8,12 +8,12 @@ use timberline_kafka::Code;
 use timberline_kafka::messages::{
     describe_cluster, describe_topic_partitions, find_coordinator, metadata,
 };
-use timberline_node::{Operation, Resource};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     CreateTopicRequest, FindCoordinatorRequest, GetMetadataRequest, GetMetadataResponse,
     PartitionInfo, TopicInfo, TopicRef, topic_ref,
 };
+use timberline_service::{Operation, Resource};
 use uuid::Uuid;
 
 use super::listing::Listing;

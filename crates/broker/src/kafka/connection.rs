@@ -16,7 +16,7 @@ use bytes::{Buf, Bytes};
 use futures::FutureExt;
 use timberline_kafka::Head;
 use timberline_kafka::messages::produce;
-use timberline_node::{Caller, Connection, Flow, LogLimiter, Session, wakeups};
+use timberline_service::{Caller, Connection, Flow, LogLimiter, Session, wakeups};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};

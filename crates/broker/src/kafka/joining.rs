@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::produce;
-use timberline_node::{Epochs, Operation, ProducerIdentity, Resource, Session};
 use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::BatchHeader;
+use timberline_service::{Epochs, Operation, ProducerIdentity, Resource, Session};
 use tokio::time::Instant;
 use uuid::Uuid;
 

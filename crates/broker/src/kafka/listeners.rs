@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use timberline_node::{
+use timberline_service::{
     Descriptors, Error, Lifecycle, Listener, Metrics, OwnHost, WarningSubject, listener_tls,
 };
 use timberline_state::metadata::table::KafkaAddresses;

@@ -1,5 +1,7 @@
 //! Keeps delay topics and default dead-letter topics from the clients that match their patterns against
-//! the list of all topics (ADR 0072). A request that names such a topic always finds it.
+//! the list of all topics. A request that names such a topic always finds it.
+//!
+//! Marking them as internal does not suffice, because librdkafka and others ignore that flag.
 
 use std::time::{Duration, Instant};
 

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use timberline_kafka::Code;
 use timberline_kafka::messages::{sasl_authenticate, sasl_handshake};
 use timberline_login::Mechanism;
-use timberline_node::PendingScram;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_service::PendingScram;
 
 use super::Client;
 use super::response::{HandlerResult, Outcome};

@@ -47,7 +47,7 @@ use std::time::Instant;
 
 use futures::FutureExt;
 use futures::future::join_all;
-use timberline_node::{CountedConnection, Listener, Node, Phase, Session, StaleProducer};
+use timberline_service::{CountedConnection, Listener, Node, Phase, Session, StaleProducer};
 use timberline_state::groups::limits::TEXT_LEN_MAX;
 use timberline_state::metadata::table::Broker;
 use timberline_tls::BrokerTls;

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use timberline_kafka::messages::{init_producer_id, produce};
 use timberline_kafka::{Code, Head, frame};
-use timberline_node::{
-    Epochs, Flow, MetadataRetry, Operation, Outcome as Written, ReplyTo, Resource, Submission,
-    WriteOrigin,
-};
 use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::InitProducerRequest;
 use timberline_record::BatchHeader;
 use timberline_runtime::RarePath;
+use timberline_service::{
+    Epochs, Flow, MetadataRetry, Operation, Outcome as Written, ReplyTo, Resource, Submission,
+    WriteOrigin,
+};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -366,7 +366,7 @@ impl BatchTarget<'_> {
 }
 
 /// Returns an error through the result channel, preserving its details and order.
-fn reject(session: &timberline_node::Session, cause: ApiError) -> PartitionWrite {
+fn reject(session: &timberline_service::Session, cause: ApiError) -> PartitionWrite {
     session.count_rejection(&cause);
     let (sender, written) = oneshot::channel();
     let _ = sender.send(Err(Box::new(cause)));

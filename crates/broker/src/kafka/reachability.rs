@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use timberline_kafka::frame;
 use timberline_kafka::messages::api_versions;
-use timberline_node::{Caller, Node, Phase, Session, WarningSubject};
+use timberline_service::{Caller, Node, Phase, Session, WarningSubject};
 use timberline_tls::{BrokerTls, HandshakeError, Outgoing, dial, is_this_host, resolve};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use uuid::Uuid;

@@ -4,9 +4,9 @@ use timberline_kafka::Code;
 use timberline_kafka::messages::{
     add_offsets_to_txn, add_partitions_to_txn, end_txn, init_producer_id,
 };
-use timberline_node::{ProducerIdentity, TransactionEnd};
 use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_service::{ProducerIdentity, TransactionEnd};
 
 use super::response::HandlerResult;
 use super::{Client, error};

@@ -9,7 +9,7 @@ use std::io;
 use bytes::BytesMut;
 use timberline_kafka::Head;
 use timberline_kafka::messages::api_versions;
-use timberline_node::{Connection, Listener};
+use timberline_service::{Connection, Listener};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::calls::Features;

@@ -10,8 +10,8 @@ use serde::de::{
     Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor, value::MapAccessDeserializer,
 };
 use serde_json::value::RawValue;
-use timberline_node::OutgoingRecord;
 use timberline_proto::v1::{ProduceRecord, RecordHeader};
+use timberline_service::OutgoingRecord;
 use timberline_state::delays::time::{DELIVER_AT, parse as parse_time};
 
 use super::response::{Reply, Result, invalid};

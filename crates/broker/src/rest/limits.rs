@@ -9,8 +9,8 @@ use axum::body::{BodyDataStream, HttpBody};
 use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
 use futures::StreamExt;
-use timberline_node::{Flow, Session};
 use timberline_proto::error::{ApiError, Reason};
+use timberline_service::{Flow, Session};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

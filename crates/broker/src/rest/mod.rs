@@ -1,4 +1,4 @@
-//! The HTTP API for records and queues (ADR 0060). `openapi.json` describes it.
+//! The HTTP API for records and queues. `openapi.json` describes it.
 //!
 //! - This module authenticates and routes. `limits` bounds memory and waiting, and `response` has
 //!   the errors.
@@ -7,6 +7,7 @@
 //!   `queue_options` that of a new queue.
 //!
 //! **Invariant.** Status 200 means that the whole request has succeeded.
+//! Many clients check only the status, and would otherwise lose the records of a partial failure.
 
 mod input;
 mod limits;
@@ -33,9 +34,9 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use serde::de::DeserializeOwned;
-use timberline_node::config::AvroEncoding;
-use timberline_node::{Caller, Flow, Listener, Node, Origin, Session};
 use timberline_proto::v1::{TopicRef, topic_ref};
+use timberline_service::config::AvroEncoding;
+use timberline_service::{Caller, Flow, Listener, Node, Origin, Session};
 use tokio::task::JoinHandle;
 use tonic::Code;
 use tonic::transport::server::Connected;

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use serde::Serialize;
 use serde_json::{Value, json};
-use timberline_node::config::{AvroEncoding, Setting};
-use timberline_node::{Operation, OutgoingRecord, Resource, SchemaEncoder};
 use timberline_proto::error::ApiError;
 use timberline_proto::v1::{CallRegistryRequest, DescribeTopicRequest, ProduceOnceResult};
+use timberline_service::config::{AvroEncoding, Setting};
+use timberline_service::{Operation, OutgoingRecord, Resource, SchemaEncoder};
 use timberline_state::delays::time::DELIVER_AT;
 
 use super::input::{Format, Input, Parsed};

@@ -6,10 +6,10 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use timberline_node::{Operation, Resource};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::procedures::unless;
 use timberline_proto::v1::{self, AcknowledgeType};
+use timberline_service::{Operation, Resource};
 use tokio::time::Instant;
 
 use super::Call;

@@ -13,7 +13,7 @@ use super::output::{Output, memory_of, with_records};
 use super::response::{Reply, Result, invalid, ok};
 use super::time::duration_ms;
 use super::{Call, named};
-use crate::console::{delays_json, number};
+use crate::console::number;
 
 pub(super) async fn list(call: &Call<'_>) -> Result<Reply> {
     let listed = call.session.call(v1::ListTopicsRequest::default()).await?;
@@ -176,7 +176,7 @@ pub(super) async fn describe_delays(call: &Call<'_>, topic: &str) -> Result<Repl
         .query
         .bounded("max_records", 10, 0, 1_000)?
         .unsigned_abs();
-    ok(&delays_json(
+    ok(&timberline_json::of(
         &call
             .session
             .call(v1::DescribeDelaysRequest {

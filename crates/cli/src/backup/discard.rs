@@ -2,6 +2,7 @@
 
 use clap::Args;
 use serde_json::json;
+use timberline_json as json;
 
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
@@ -44,7 +45,7 @@ pub(super) async fn run(args: DiscardArgs) -> Result<(), Failure> {
     let discarded = before.iter().filter(|at| !is_kept(at.number)).count();
     let value = json!({
         "discarded": discarded,
-        "kept": kept.iter().map(super::point_value).collect::<Vec<_>>(),
+        "kept": json::list(&kept),
     });
     print(args.common.output, &value, || {
         let discarded = count(discarded, "restore point");

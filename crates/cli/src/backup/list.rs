@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use serde_json::{Value, json};
-use timberline_client::{RestorePoint, RestorePoints};
+use serde_json::Value;
+use timberline_client::v1::{ListRestorePointsResponse, RestorePoint};
+use timberline_json as json;
 
-use super::point_value;
 use super::store::StoreArgs;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, key_values, print};
+use crate::output::{columns, key_values, present, print};
 use crate::values::{count, show_time};
 
 /// The table lists this many of the newest points, besides the oldest and the pinned ones.
@@ -41,7 +41,7 @@ pub(super) async fn run(args: ListArgs) -> Result<(), Failure> {
         }
         None => {
             let admin = args.common.admin().await?;
-            let level = admin.cluster_info().await?.cluster.feature_level;
+            let level = admin.cluster_info().await?.cluster().feature_level;
             let listed = admin.list_restore_points().await?;
             (
                 listed,
@@ -50,27 +50,29 @@ pub(super) async fn run(args: ListArgs) -> Result<(), Failure> {
             )
         }
     };
-    let points = listed.points.iter().map(|point| {
-        let mut value = point_value(point);
-        value["pinned"] = knows_pins.then_some(point.pinned).into();
-        value["pin_reason"] = point.pin_reason.clone().into();
-        value["verified_ms"] = point.verified_ms.into();
-        value["damage"] = point.damage.clone().into();
-        value["abandoned"] = has_status.then_some(point.abandoned).into();
-        value["sources"] = has_status.then(|| point.sources.clone()).into();
-        value
-    });
-    let value = json!({
-        "url": listed.url,
-        "problem": listed.problem,
-        "points": points.collect::<Vec<Value>>(),
-    });
+    let mut value = json::of(&listed);
+    for point in value["points"].as_array_mut().into_iter().flatten() {
+        for (field, is_known) in [
+            ("pinned", knows_pins),
+            ("abandoned", has_status),
+            ("sources", has_status),
+        ] {
+            if !is_known {
+                point[field] = Value::Null;
+            }
+        }
+    }
     print(args.common.output, &value, || {
         table(&listed, args.all, knows_pins, has_status)
     })
 }
 
-fn table(listed: &RestorePoints, shows_all: bool, knows_pins: bool, has_status: bool) -> String {
+fn table(
+    listed: &ListRestorePointsResponse,
+    shows_all: bool,
+    knows_pins: bool,
+    has_status: bool,
+) -> String {
     let points = &listed.points;
     let is_shown = |(at, point): &(usize, &RestorePoint)| {
         shows_all || point.pinned || *at == 0 || at + NEWEST_SHOWN >= points.len()
@@ -86,15 +88,15 @@ fn table(listed: &RestorePoints, shows_all: bool, knows_pins: bool, has_status: 
                 false => "unknown",
             };
             let verified = match point.verified_ms {
-                _ if point.damage.is_some() => "damaged".to_owned(),
+                _ if point.is_damaged() => "damaged".to_owned(),
                 Some(ms) => show_time(ms),
                 None if has_status => "not yet".to_owned(),
                 None => "unknown".to_owned(),
             };
             let notes = (point.abandoned.then(|| "abandoned".to_owned()).into_iter())
-                .chain(point.pin_reason.clone())
+                .chain(present(&point.pin_reason))
                 .chain(point.sources.iter().map(|url| format!("needs {url}")))
-                .chain(point.damage.clone());
+                .chain(present(&point.damage));
             vec![
                 point.number.to_string(),
                 show_time(point.time_ms),
@@ -110,8 +112,8 @@ fn table(listed: &RestorePoints, shows_all: bool, knows_pins: bool, has_status: 
     };
     let mut head = vec![("points", format!("{}{hint}", points.len()))];
     head.extend((!listed.url.is_empty()).then(|| ("url", listed.url.clone())));
-    head.extend(listed.problem.clone().map(|problem| ("problem", problem)));
-    let damaged = points.iter().filter(|point| point.damage.is_some()).count();
+    head.extend(present(&listed.problem).map(|problem| ("problem", problem)));
+    let damaged = points.iter().filter(|point| point.is_damaged()).count();
     if damaged > 0 {
         head.push(("damaged", count(damaged, "point")));
     }

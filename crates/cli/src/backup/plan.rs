@@ -3,35 +3,19 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use timberline_client::{RestorePlan, is_internal_topic};
+use timberline_client::is_internal_topic;
+use timberline_client::v1::RestorePlan;
+use timberline_json as json;
 
-use super::{point_name, point_value};
+use super::point_name;
 use crate::output::{columns, key_values, printable};
 use crate::values::{count, show_duration, show_size, show_time};
 
 pub(super) fn value(plan: &RestorePlan) -> Value {
-    let topics = plan.topics.iter().map(|topic| {
-        json!({
-            "topic": topic.name,
-            "partitions": topic.partitions,
-            "replication_factor": topic.replication_factor,
-            "offsets": topic.offsets,
-            "bytes": topic.bytes,
-        })
-    });
-    json!({
-        "dry_run": true,
-        "point": point_value(&plan.point),
-        "source_cluster_id": plan.source_cluster_id,
-        "age_ms": plan.age_ms,
-        "verified_ms": plan.point.verified_ms,
-        "damaged": plan.point.damage.is_some(),
-        "topics": topics.collect::<Vec<_>>(),
-        "users": plan.users,
-        "acls": plan.acls,
-        "quotas": plan.quotas,
-        "notes": plan.notes,
-    })
+    let point = plan.point();
+    let more =
+        json!({"dry_run": true, "verified_ms": point.verified_ms, "damaged": point.is_damaged()});
+    json::merged(more, json::of(plan))
 }
 
 pub(super) fn notes(plan: &RestorePlan) -> String {
@@ -45,11 +29,15 @@ pub(super) fn notes(plan: &RestorePlan) -> String {
 pub(super) fn table(plan: &RestorePlan) -> String {
     let age = Duration::from_secs(plan.age_ms.max(0).unsigned_abs() / 1000);
     let mut head = vec![
-        ("point", point_name(&plan.point)),
+        ("point", point_name(plan.point())),
         ("age", show_duration(age)),
         ("cluster", plan.source_cluster_id.clone()),
     ];
-    head.extend(plan.point.verified_ms.map(|ms| ("verified", show_time(ms))));
+    head.extend(
+        plan.point()
+            .verified_ms
+            .map(|ms| ("verified", show_time(ms))),
+    );
     let (internal, topics): (Vec<_>, Vec<_>) =
         (plan.topics.iter()).partition(|topic| is_internal_topic(&topic.name));
     let mut contents = vec![count(topics.len(), "topic")];

@@ -16,7 +16,7 @@ pub(crate) async fn targets(
     (topics, partitions): (&[String], &[i32]),
 ) -> Result<Vec<ResetTarget>, Failure> {
     let saved = admin.saved_positions(group, is_queue, point).await?;
-    let (name, mut positions) = (point_name(&saved.point), saved.positions);
+    let (name, mut positions) = (point_name(saved.point()), saved.positions);
     let advice =
         "Restore the topic from that point first, and name it with --topic if it has a new name.";
     let is_missing = |topic: &&String| positions.iter().all(|at| at.topic != **topic);

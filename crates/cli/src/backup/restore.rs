@@ -6,19 +6,21 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::{Value, json};
-use timberline_client::{
-    Admin, ClusterRestore, PointChoice, Reason, Restore, RestorePlan, RestorePoint, RestoreRequest,
-    RestoreStatus, Rollback, TopicRestore,
+use serde_json::json;
+use timberline_client::v1::{
+    RestoreClusterRequest, RestorePlan, RestorePoint, RestoreResponse, RestoreStatus,
+    RestoreTopicRequest, RollBackClusterRequest,
 };
+use timberline_client::{Admin, PointChoice, Reason, RestoreRequest};
+use timberline_json as json;
 
 use super::store::absolute_url;
-use super::{AtArgs, plan, point_name, point_value};
+use super::{AtArgs, plan, point_name};
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::operation::Wait;
-use crate::output::{Format, columns, print, printable};
+use crate::output::{Format, columns, present, print, printable};
 use crate::values::{count, parse_duration, parse_point, show_size, show_time};
 
 /// Restore a lost cluster's topics, groups, users, ACLs and quotas into this empty cluster.
@@ -139,7 +141,7 @@ struct FollowArgs {
 
 pub(crate) async fn cluster(args: ClusterArgs) -> Result<(), Failure> {
     let (mut request, point) = (
-        ClusterRestore::new(absolute_url(&args.url)),
+        RestoreClusterRequest::new(absolute_url(&args.url)),
         args.at.choice(),
     );
     (request.at_ms, request.number) = (point.at_ms, point.number);
@@ -150,21 +152,25 @@ pub(crate) async fn cluster(args: ClusterArgs) -> Result<(), Failure> {
 
 pub(crate) async fn topic(args: TopicArgs) -> Result<(), Failure> {
     let (mut request, point) = (
-        TopicRestore::new(args.topic, args.new_name),
+        RestoreTopicRequest::new(args.topic, args.new_name),
         args.at.choice(),
     );
     (request.at_ms, request.number) = (point.at_ms, point.number);
     (request.url, request.download) = (
-        args.from.as_deref().map(absolute_url),
+        args.from.as_deref().map(absolute_url).unwrap_or_default(),
         args.options.download,
     );
     run(RestoreRequest::Topic(request), &args.options).await
 }
 
 pub(crate) async fn rollback(args: RollbackArgs) -> Result<(), Failure> {
-    let (mut rollback, options) = (Rollback::default(), &args.options);
-    (rollback.point, rollback.download) = (args.at, options.download);
-    let mut request = RestoreRequest::Rollback(rollback);
+    let options = &args.options;
+    let mut request = RestoreRequest::Rollback(RollBackClusterRequest {
+        at_ms: args.at.at_ms,
+        number: args.at.number,
+        download: options.download,
+        ..RollBackClusterRequest::default()
+    });
     if options.dry_run {
         return run(request, options).await;
     }
@@ -200,9 +206,9 @@ pub(crate) async fn rollback(args: RollbackArgs) -> Result<(), Failure> {
 /// Takes a pinned point, and checks that it is complete.
 async fn save_present_state(admin: &Admin) -> Result<RestorePoint, Failure> {
     let saved = admin.create_restore_point(true, false).await?;
-    let mut undo = RestoreRequest::Rollback(Rollback::default());
+    let mut undo = RestoreRequest::Rollback(RollBackClusterRequest::default());
     undo.set_point(&saved);
-    if saved.damage.is_none() && admin.plan_restore(&undo).await?.point.damage.is_none() {
+    if saved.damage.is_empty() && admin.plan_restore(&undo).await?.point().damage.is_empty() {
         return Ok(saved);
     }
     // This starts the repair.
@@ -233,8 +239,8 @@ pub(crate) async fn prepare(
 
 /// Makes the request use the planned point. An incomplete one must have been named.
 fn select(request: &mut RestoreRequest, planned: &RestorePlan) -> Result<(), Failure> {
-    let (point, chosen) = (&planned.point, request.point());
-    if point.damage.is_some() && chosen.number.is_none() && chosen.at_ms != Some(point.time_ms) {
+    let (point, (at_ms, number)) = (planned.point(), request.point());
+    if point.is_damaged() && number.is_none() && at_ms != Some(point.time_ms) {
         return Err(Failure::unhealthy(format!("{} is incomplete, and no other can take its place", point_name(point)))
             .reason(Reason::DataDamaged.as_str())
             .next(format!("Choose a point by its number. `--at {}` restores what this one has, and stops at the lost object.", point.number)));
@@ -269,7 +275,9 @@ async fn start(
     let restore = admin.restore(request).await?;
     let selects = |topic: &RestoreStatus| match &new_name {
         Some(name) => topic.topic == *name,
-        None => topic.from == restore,
+        None => {
+            (&topic.point, &topic.source_cluster_id) == (&restore.point, &restore.source_cluster_id)
+        }
     };
     let topics = follow(admin, args.wait, args.wait_timeout, selects).await?;
     report(args.common.output, &restore, &topics, notes)?;
@@ -282,7 +290,7 @@ async fn start(
 /// Says what still depends on a source after a wait.
 async fn explain_sources(admin: &Admin) -> Result<(), Failure> {
     let listed = admin.list_restore_points().await?;
-    if let Some(problem) = listed.problem.filter(|_| listed.points.is_empty()) {
+    if let Some(problem) = present(&listed.problem).filter(|_| listed.points.is_empty()) {
         say(&format!(
             "note: this cluster has no backup of its own: {}\n",
             printable(&problem)
@@ -325,7 +333,7 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
         true => follow(&admin, true, args.follow.wait_timeout, |_| true).await?,
         false => admin.list_restores().await?,
     };
-    let value = json!({"topics": topics.iter().map(status_value).collect::<Vec<_>>()});
+    let value = json!({"topics": json::list(&topics)});
     print(args.follow.common.output, &value, || table(&topics))?;
     if args.follow.wait {
         explain_sources(&admin).await?;
@@ -341,11 +349,7 @@ fn check_intact(topics: &[RestoreStatus]) -> Result<(), Failure> {
     let Some(topic) = topics.iter().find(|topic| topic.damaged) else {
         return Ok(());
     };
-    let cause = format!(
-        "{}, {}",
-        topic.topic,
-        topic.error.clone().unwrap_or_default()
-    );
+    let cause = format!("{}, {}", topic.topic, topic.error);
     Err(Failure::unhealthy(cause)
         .reason(Reason::DataDamaged.as_str())
         .next(match topic.copied {
@@ -387,7 +391,7 @@ pub(crate) async fn follow(
         let all = sum(&topics, |topic| topic.partitions.into());
         let error = topics
             .iter()
-            .find_map(|topic| Some(format!("; {}, {}", topic.topic, topic.error.as_ref()?)));
+            .find_map(|topic| Some(format!("; {}, {}", topic.topic, present(&topic.error)?)));
         let error = match topics.iter().all(|topic| topic.copied) {
             true => Some("; waiting for a restore point, see `timberline backup list`".to_owned()),
             false => error,
@@ -404,23 +408,8 @@ pub(crate) async fn follow(
     }
 }
 
-fn status_value(topic: &RestoreStatus) -> Value {
-    json!({
-        "topic": topic.topic,
-        "point": point_value(&topic.from.point),
-        "source_cluster_id": topic.from.source_cluster_id,
-        "partitions": topic.partitions,
-        "loading_partitions": topic.loading_partitions,
-        "pending_bytes": topic.pending_bytes,
-        "copied": topic.copied,
-        "retention_paused": topic.retention_paused,
-        "awaits_point": topic.awaits_point,
-        "error": topic.error,
-    })
-}
-
 /// Describes what was restored, in one line.
-pub(crate) fn summary(restore: &Restore, topics: &[RestoreStatus]) -> String {
+pub(crate) fn summary(restore: &RestoreResponse, topics: &[RestoreStatus]) -> String {
     let topics = topics
         .iter()
         .filter(|topic| !timberline_client::is_internal_topic(&topic.topic));
@@ -429,23 +418,19 @@ pub(crate) fn summary(restore: &Restore, topics: &[RestoreStatus]) -> String {
         "restored {} with {} from {} of cluster {}\n",
         count(topics.count(), "topic"),
         count(partitions, "partition"),
-        point_name(&restore.point),
+        point_name(restore.point()),
         restore.source_cluster_id
     )
 }
 
 fn report(
     output: Format,
-    restore: &Restore,
+    restore: &RestoreResponse,
     topics: &[RestoreStatus],
     notes: &[String],
 ) -> Result<(), Failure> {
-    let value = json!({
-        "point": point_value(&restore.point),
-        "source_cluster_id": restore.source_cluster_id,
-        "topics": topics.iter().map(status_value).collect::<Vec<_>>(),
-        "notes": notes,
-    });
+    let more = json!({"topics": json::list(topics), "notes": notes});
+    let value = json::merged(json::of(restore), more);
     print(output, &value, || {
         let mut text = summary(restore, topics);
         if let pending @ 1.. = sum(topics, |topic| topic.pending_bytes) {
@@ -474,7 +459,7 @@ fn table(topics: &[RestoreStatus]) -> String {
         };
         vec![
             topic.topic.clone(),
-            show_time(topic.from.point.time_ms),
+            show_time(topic.point().time_ms),
             state.to_owned(),
             format!(
                 "{}/{}",
@@ -483,7 +468,7 @@ fn table(topics: &[RestoreStatus]) -> String {
             ),
             show_size(topic.pending_bytes),
             if topic.retention_paused { "paused" } else { "" }.to_owned(),
-            topic.error.clone().unwrap_or_default(),
+            topic.error.clone(),
         ]
     });
     columns(

@@ -4,18 +4,20 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-use timberline_client::{Admin, Failover, Reason, RoleState, RoleStatus};
+use serde_json::json;
+use timberline_client::v1::{FailOverRequest, RoleState, RoleStatus};
+use timberline_client::{Admin, Reason};
+use timberline_json as json;
 
 use super::restore::follow;
 use super::store::absolute_url;
-use super::{plan, point_name, point_value};
+use super::{plan, point_name};
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::operation::Wait;
-use crate::output::{key_values, print, printable};
-use crate::values::parse_duration;
+use crate::output::{key_values, present, print, printable};
+use crate::values::{millis, parse_duration};
 
 /// How long the command waits beyond a switchover's timeout, for its cancellation.
 const CANCELLATION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -158,24 +160,10 @@ pub(crate) async fn run(args: StandbyArgs) -> Result<(), Failure> {
     }
 }
 
-pub(crate) fn value(status: &RoleStatus) -> Value {
-    json!({
-        "role": status.state.as_str(),
-        "url": status.url,
-        "peer_url": status.peer_url,
-        "verified_point": status.verified_point.as_ref().map(point_value),
-        "loss_ms": status.loss.map(|loss| loss.as_millis() as u64),
-        "problems": status.problems,
-        "replaced_at": status.replaced_at.as_ref().map(point_value),
-        "saved_point": status.saved_point.as_ref().map(point_value),
-        "cancellation": status.cancellation,
-    })
-}
-
 /// The state, and what a failover would lose.
 pub(crate) fn summary(status: &RoleStatus) -> String {
-    let state = status.state.as_str();
-    match status.loss {
+    let state = status.state().as_str();
+    match status.loss_ms.map(millis) {
         Some(loss) => format!(
             "{state}; a failover would lose up to {:.1} s",
             loss.as_secs_f64()
@@ -185,8 +173,8 @@ pub(crate) fn summary(status: &RoleStatus) -> String {
 }
 
 fn show(common: &AdminArgs, status: &RoleStatus) -> Result<(), Failure> {
-    print(common.output, &value(status), || {
-        let peer = match status.state {
+    print(common.output, &json::of(status), || {
+        let peer = match status.state() {
             RoleState::Standby | RoleState::Fenced => "primary",
             _ => "standby",
         };
@@ -196,15 +184,12 @@ fn show(common: &AdminArgs, status: &RoleStatus) -> Result<(), Failure> {
         });
         let rows = [
             ("role", Some(summary(status))),
-            (
-                "url",
-                Some(status.url.clone()).filter(|url| !url.is_empty()),
-            ),
-            (peer, status.peer_url.clone()),
+            ("url", present(&status.url)),
+            (peer, present(&status.peer_url)),
             ("verified", status.verified_point.as_ref().map(point_name)),
             ("replaced at", status.replaced_at.as_ref().map(point_name)),
             ("later writes", saved),
-            ("last switchover", status.cancellation.clone()),
+            ("last switchover", present(&status.cancellation)),
         ];
         let problems = status.problems.iter().map(|text| ("problem", text.clone()));
         let rows = rows
@@ -219,7 +204,7 @@ fn show(common: &AdminArgs, status: &RoleStatus) -> Result<(), Failure> {
 
 async fn fail_over(args: FailoverArgs) -> Result<(), Failure> {
     let (admin, output) = (args.common.admin().await?, args.common.output);
-    let mut request = Failover::default();
+    let mut request = FailOverRequest::default();
     (request.without_users, request.number) = (args.without_users, args.at);
     if args.dry_run || !args.yes {
         request.validate_only = true;
@@ -240,13 +225,13 @@ async fn fail_over(args: FailoverArgs) -> Result<(), Failure> {
     request.validate_only = false;
     let done = admin.fail_over(request).await?;
     follow(&admin, false, None, |topic| {
-        topic.from.point.number == done.point.number
+        topic.point().number == done.point().number
     })
     .await?;
     let mut value = plan::value(&done);
     value["dry_run"] = json!(false);
     print(output, &value, || {
-        let point = point_name(&done.point);
+        let point = point_name(done.point());
         format!(
             "this cluster is the primary, and continues from {point}\n{}",
             plan::notes(&done)
@@ -270,17 +255,17 @@ async fn switch_over(args: SwitchoverArgs) -> Result<(), Failure> {
         false => admin.switch_over(args.max_pause).await?,
     };
     let mut status = await_outcome(&admin, started, args.max_pause + CANCELLATION_TIMEOUT).await?;
-    if status.state == RoleState::Standby {
+    if status.state() == RoleState::Standby {
         // It cannot have verified a point of the new primary yet.
         status.problems.clear();
     }
     show(&args.common, &status)?;
-    let cause = match (status.state, args.cancel) {
+    let cause = match (status.state(), args.cancel) {
         (RoleState::Primary, true) => return Ok(()),
         (RoleState::Standby, false) if status.saved_point.is_none() => return Ok(()),
         (RoleState::Primary, false) => format!(
             "the switchover was cancelled, and this cluster accepts writes again: {}",
-            status.cancellation.unwrap_or_default()
+            status.cancellation
         ),
         (_, true) => "the other cluster is already the primary".to_owned(),
         (_, false) => "a failover has replaced this cluster, so writes may be lost".to_owned(),
@@ -295,11 +280,11 @@ async fn await_outcome(
 ) -> Result<RoleStatus, Failure> {
     let (mut preparation, mut pause) = (Wait::new(PREPARATION_TIMEOUT), None);
     loop {
-        let wait = match status.state {
+        let wait = match status.state() {
             RoleState::Preparing => &mut preparation,
             _ => pause.get_or_insert_with(|| Wait::new(timeout)),
         };
-        let awaited = match status.state {
+        let awaited = match status.state() {
             RoleState::Preparing => "the standby has yet to verify all objects",
             RoleState::Frozen => "the standby has yet to verify the last restore point",
             RoleState::Offered => "the standby has yet to take over",

@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use timberline_client::{
-    BackupDamage, BackupReport, PointChoice, Reason, RestorePoint, RestorePoints,
+use timberline_client::v1::{
+    BackupDamage, ListRestorePointsResponse, RestorePoint, VerifyRestorePointResponse,
 };
+use timberline_client::{PointChoice, Reason};
 use timberline_tier::backup::{Archive, Choice, Cursor, PointList, PointStatus};
 use timberline_tier::{Credentials, Error, Location, ServiceOptions};
 
@@ -136,13 +137,16 @@ pub(super) fn select(list: &PointList, choice: PointChoice) -> Result<PointStatu
 }
 
 fn point_of(status: &PointStatus) -> RestorePoint {
-    let mut point = RestorePoint::default();
-    (point.number, point.time_ms) = (status.id.number, status.id.time_ms);
-    (point.pinned, point.abandoned) = (status.is_pinned, status.is_abandoned());
-    point.verified_ms = Some(status.verified_ms).filter(|ms| *ms > 0);
-    point.damage = Some(status.damage.clone()).filter(|damage| !damage.is_empty());
-    point.sources.clone_from(&status.sources);
-    point
+    RestorePoint {
+        number: status.id.number,
+        time_ms: status.id.time_ms,
+        pinned: status.is_pinned,
+        abandoned: status.is_abandoned(),
+        verified_ms: Some(status.verified_ms).filter(|ms| *ms > 0),
+        damage: status.damage.clone(),
+        sources: status.sources.clone(),
+        ..RestorePoint::default()
+    }
 }
 
 /// One cluster's restore points in a store.
@@ -156,25 +160,33 @@ impl Backup {
         self.list.has_status
     }
 
-    pub(super) fn points(&self) -> RestorePoints {
-        let mut listed = RestorePoints::default();
-        listed.url = self.archive.url_with_cluster();
-        listed.points = self.list.points.iter().map(point_of).collect();
-        listed
+    pub(super) fn points(&self) -> ListRestorePointsResponse {
+        ListRestorePointsResponse {
+            url: self.archive.url_with_cluster(),
+            points: self.list.points.iter().map(point_of).collect(),
+            problem: String::new(),
+        }
     }
 
     pub(super) async fn verify(
         &self,
         choice: PointChoice,
         is_deep: bool,
-    ) -> Result<(RestorePoint, BackupReport), Failure> {
+    ) -> Result<(RestorePoint, VerifyRestorePointResponse), Failure> {
         let status = select(&self.list, choice)?;
         Ok((point_of(&status), self.check(&status, is_deep).await?))
     }
 
     /// Skips the users if a bucket policy denies access to them.
-    async fn check(&self, status: &PointStatus, is_deep: bool) -> Result<BackupReport, Failure> {
-        let (mut report, mut next) = (BackupReport::default(), Some(Cursor::default()));
+    async fn check(
+        &self,
+        status: &PointStatus,
+        is_deep: bool,
+    ) -> Result<VerifyRestorePointResponse, Failure> {
+        let (mut report, mut next) = (
+            VerifyRestorePointResponse::default(),
+            Some(Cursor::default()),
+        );
         let opened = async {
             let point = self.archive.open(status.id).await?;
             match point.users().await {
@@ -184,9 +196,10 @@ impl Backup {
         };
         let point = match opened.await {
             Err(Error::BadObject(flaw)) => {
-                let mut damage = BackupDamage::default();
-                damage.what = flaw.what;
-                report.damage.push(damage);
+                report.damage.push(BackupDamage {
+                    what: flaw.what,
+                    ..BackupDamage::default()
+                });
                 return Ok(report);
             }
             point => point.map_err(failure)?,
@@ -199,11 +212,13 @@ impl Backup {
             report.objects += checked.objects as i64;
             report.bytes += checked.bytes as i64;
             for (topic, partition, found) in checked.damage {
-                let mut damage = BackupDamage::default();
-                (damage.topic, damage.partition, damage.what) =
-                    (topic, partition as i32, found.what);
-                (damage.from, damage.to) = (found.offsets.start, found.offsets.end);
-                report.damage.push(damage);
+                report.damage.push(BackupDamage {
+                    topic,
+                    partition: partition as i32,
+                    from: found.offsets.start,
+                    to: found.offsets.end,
+                    what: found.what,
+                });
             }
             next = checked.next;
         }

@@ -1,13 +1,13 @@
 //! `timberline cluster adopt-store`.
 
 use clap::Args;
-use serde_json::json;
-use timberline_client::AdoptedStore;
+use timberline_client::v1::AdoptStoreResponse;
+use timberline_json as json;
 
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{key_values, print};
+use crate::output::{key_values, present, print};
 
 /// Make the location in the brokers' tier.url the cluster's store.
 ///
@@ -33,7 +33,7 @@ pub(super) struct AdoptArgs {
     common: AdminArgs,
 }
 
-fn summary(store: &AdoptedStore) -> String {
+fn summary(store: &AdoptStoreResponse) -> String {
     let mut rows = vec![
         ("url", store.url.clone()),
         (
@@ -45,7 +45,7 @@ fn summary(store: &AdoptedStore) -> String {
             store.incomplete_partitions.to_string(),
         ),
     ];
-    rows.extend(store.store_id.clone().map(|id| ("adopted as", id)));
+    rows.extend(present(&store.store_id).map(|id| ("adopted as", id)));
     rows.extend(store.excluded.iter().map(|why| ("excluded", why.clone())));
     key_values(&rows)
 }
@@ -63,12 +63,5 @@ pub(super) async fn run(args: AdoptArgs) -> Result<(), Failure> {
         )?;
     }
     let store = admin.adopt_store(args.accept_loss, args.dry_run).await?;
-    let value = json!({
-        "url": store.url,
-        "store_id": store.store_id,
-        "lost_points": store.lost_points,
-        "incomplete_partitions": store.incomplete_partitions,
-        "excluded": store.excluded,
-    });
-    print(args.common.output, &value, || summary(&store))
+    print(args.common.output, &json::of(&store), || summary(&store))
 }

@@ -1,12 +1,13 @@
 //! `timberline cluster defaults`.
 
 use clap::Args;
+use timberline_json as json;
 
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{print, warn};
-use crate::topic::{Changes, config_table, config_value};
+use crate::topic::{Changes, config_table};
 
 /// Show or change the defaults for topics, such as retention.ms.
 ///
@@ -31,18 +32,21 @@ pub(super) async fn run(args: DefaultsArgs) -> Result<(), Failure> {
         true => admin.topic_defaults().await?,
         false => {
             let preview = admin.preview_topic_defaults(&changes).await?;
-            preview.warnings.iter().for_each(|message| warn(message));
-            if preview.is_destructive && args.changes.asks() {
+            preview
+                .warnings
+                .iter()
+                .for_each(|warning| warn(&warning.to_string()));
+            if preview.needs_confirmation() && args.changes.asks() {
                 let cluster = args.common.client.cluster_name();
                 confirm(&cluster, "word", "defaults", "make this change")?;
             }
             match args.changes.dry_run {
-                true => preview.config,
+                true => preview.entries,
                 false => admin.alter_topic_defaults(&changes).await?,
             }
         }
     };
-    print(args.common.output, &config_value(&entries), || {
+    print(args.common.output, &json::list(&entries), || {
         let planned = args.changes.planned(&changes);
         planned.unwrap_or_else(|| config_table(&entries, args.common.output.is_wide()))
     })

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
-use timberline_client::{ClusterHealth, ClusterStatus, TaskState};
+use timberline_client::ClusterHealth;
+use timberline_client::v1::{ClusterInfoResponse, TaskState, TaskStatus};
+use timberline_json as json;
 use tokio::time::timeout;
 
 use crate::backup::standby;
@@ -32,22 +34,22 @@ pub(super) struct HealthArgs {
 }
 
 /// Counts producers recently evicted because a partition reached its producer limit.
-fn evicted_producers(status: &ClusterStatus) -> i32 {
+fn evicted_producers(status: &ClusterInfoResponse) -> i32 {
     let brokers = status.brokers.iter();
-    let evicted: i64 = brokers.map(|one| one.producers_evicted).sum();
+    let evicted: i64 = brokers.map(|one| one.producers_forgotten).sum();
     i32::try_from(evicted).unwrap_or(i32::MAX)
 }
 
 /// Broker warnings and brokers unreachable from this client, by broker ID.
 fn warnings(health: &ClusterHealth) -> Vec<(i32, String)> {
-    let silent = health.status.cluster.brokers.iter().filter_map(|broker| {
+    let silent = health.status.cluster().brokers.iter().filter_map(|broker| {
         let (address, reason) = (&broker.address, cause_of(health.silent.get(&broker.broker_id)?));
         let text = format!("running, but unreachable at its advertised address {address}: this client cannot use the partitions that it leads ({reason})");
         Some((broker.broker_id, text))
     });
     let mut warnings: Vec<_> = silent.collect();
     for state in &health.status.brokers {
-        let id = state.broker.broker_id;
+        let id = state.broker().broker_id;
         warnings.extend(state.warnings.iter().map(|text| (id, text.clone())));
     }
     warnings
@@ -55,8 +57,8 @@ fn warnings(health: &ClusterHealth) -> Vec<(i32, String)> {
 
 /// The live brokers that have not reported their state.
 fn unreported(health: &ClusterHealth) -> Vec<String> {
-    let has_state = |id| (health.status.brokers.iter()).any(|state| state.broker.broker_id == id);
-    let brokers = health.status.cluster.brokers.iter();
+    let has_state = |id| (health.status.brokers.iter()).any(|state| state.broker().broker_id == id);
+    let brokers = health.status.cluster().brokers.iter();
     let missing = brokers.filter(|broker| broker.live && !has_state(broker.broker_id));
     missing.map(|broker| broker.broker_id.to_string()).collect()
 }
@@ -77,54 +79,27 @@ fn verdict(health: &ClusterHealth) -> (&'static str, String) {
     }
 }
 
-/// A background task of a broker.
-struct TaskRow<'a> {
-    broker: i32,
-    name: &'a str,
-    state: &'static str,
-    /// The cause, and for how many ms the task has been failing.
-    failure: Option<(&'a str, u64)>,
-}
-
-fn tasks(health: &ClusterHealth) -> impl Iterator<Item = TaskRow<'_>> {
-    health.status.brokers.iter().flat_map(|status| {
-        status.tasks.iter().map(|task| {
-            let (state, failure) = match &task.state {
-                TaskState::NotRun => ("not_run", None),
-                TaskState::Working => ("working", None),
-                TaskState::Failing {
-                    cause, duration, ..
-                } => (
-                    "failing",
-                    Some((cause.as_str(), duration.as_millis() as u64)),
-                ),
-                _ => ("unknown", None),
-            };
-            TaskRow {
-                broker: status.broker.broker_id,
-                name: &task.name,
-                state,
-                failure,
-            }
-        })
+/// The background tasks, with their brokers.
+fn tasks(health: &ClusterHealth) -> impl Iterator<Item = (i32, &TaskStatus)> {
+    let brokers = health.status.brokers.iter();
+    brokers.flat_map(|status| {
+        status
+            .tasks
+            .iter()
+            .map(|task| (status.broker().broker_id, task))
     })
 }
 
-fn task_value(task: TaskRow<'_>) -> Value {
-    let (cause, failing_ms) = task.failure.unzip();
-    json!({"broker": task.broker, "name": task.name, "state": task.state, "cause": cause, "failing_ms": failing_ms})
-}
-
 fn task_table(health: &ClusterHealth) -> String {
-    let row = |task: TaskRow<'_>| {
-        let (cause, lasts) = task
-            .failure
-            .map(|(cause, ms)| (cause.to_owned(), format!("{} s", ms / 1000)))
-            .unwrap_or_default();
+    let row = |(broker, task): (i32, &TaskStatus)| {
+        let (lasts, cause) = match task.state() {
+            TaskState::Failing => (format!("{} s", task.failing_ms / 1000), task.cause.clone()),
+            _ => Default::default(),
+        };
         vec![
-            task.broker.to_string(),
-            task.name.to_owned(),
-            task.state.replace('_', " "),
+            broker.to_string(),
+            task.name.clone(),
+            task.state().as_str().replace('-', " "),
             lasts,
             cause,
         ]
@@ -142,27 +117,29 @@ pub(crate) fn value(health: &ClusterHealth) -> Value {
     let found_problems: Vec<_> = health.problems.iter().map(|at| &at.text).collect();
     let warnings = warnings(health).into_iter();
     let warnings = warnings.map(|(broker, text)| json!({"broker": broker, "text": text}));
+    let tasks =
+        tasks(health).map(|(broker, task)| json::merged(json!({"broker": broker}), json::of(task)));
+    let unconnected = status
+        .unconnected
+        .iter()
+        .map(|pair| [pair.broker_id, pair.other_broker_id]);
     let damaged = status.brokers.iter().flat_map(|one| &one.damaged_groups);
     let damaged: Vec<&String> = damaged.collect();
     json!({
         "healthy": found_problems.is_empty(),
         "status": verdict(health).0,
-        "tasks": tasks(health).map(task_value).collect::<Vec<_>>(),
-        "controller_id": status.cluster.controller_id,
+        "tasks": Value::from_iter(tasks),
+        "controller_id": status.cluster().controller_id,
         "leaderless": status.leaderless,
         "under_replicated": status.under_replicated,
         "rack_violations": status.rack_violations,
         "rack_loss_survivable": status.rack_loss_survivable,
         "damaged_groups": damaged,
         "producers_evicted": evicted_producers(status),
-        "unconnected": status.unconnected,
+        "unconnected": Vec::from_iter(unconnected),
         "problems": found_problems,
         "warnings": warnings.collect::<Vec<_>>(),
-        "copy_progress": health.copy_progress().map(|at| json!({
-            "done_bytes": at.done_bytes,
-            "total_bytes": at.total_bytes,
-            "remaining_ms": at.time_left.map(|left| left.as_millis() as u64),
-        })),
+        "copy_progress": status.copy_progress.as_ref().map(json::of),
         "answered_by": health.answered_by,
     })
 }
@@ -172,13 +149,15 @@ pub(super) async fn run(args: &HealthArgs) -> Result<(), Failure> {
     let health = admin.cluster_health().await?;
     let (status, warnings, mut value) = (&health.status, warnings(&health), value(&health));
     // Only the controller knows the role, and reports its problems as warnings.
-    let role = match status.cluster.controller_id {
+    let role = match status.cluster().controller_id {
         Some(_) => timeout(ROLE_TIMEOUT, admin.describe_role()).await.ok(),
         None => None,
     };
-    let role = role.and_then(Result::ok).filter(|at| at.peer_url.is_some());
+    let role = role
+        .and_then(Result::ok)
+        .filter(|at| !at.peer_url.is_empty());
     if let Some(role) = &role {
-        value["standby"] = standby::value(role);
+        value["standby"] = json::of(role);
     }
     print(args.common.output, &value, || {
         let survives = match status.rack_loss_survivable {
@@ -211,7 +190,8 @@ pub(super) async fn run(args: &HealthArgs) -> Result<(), Failure> {
     if let Some(worst) = health.problems.first() {
         return Err(Failure::unhealthy(worst.text.clone()).next(worst.advice));
     }
-    let failing = tasks(&health).find_map(|task| Some((task.broker, task.failure?.0.to_owned())));
+    let failing = tasks(&health).find(|(_, task)| task.state() == TaskState::Failing);
+    let failing = failing.map(|(broker, task)| (broker, task.cause.clone()));
     match warnings
         .first()
         .cloned()

@@ -113,7 +113,7 @@ impl AffectedTopic {
 
 pub(super) async fn run(args: LevelArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    let before = admin.cluster_info().await?.cluster.feature_level;
+    let before = admin.cluster_info().await?.cluster().feature_level;
     let target = args.raise.unwrap_or(NEWEST);
     let ahead: Vec<_> = LEVELS
         .into_iter()

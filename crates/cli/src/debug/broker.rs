@@ -6,7 +6,6 @@ use timberline_client::{BrokerInfo, Client};
 use tokio::time::{Instant, timeout_at};
 
 use super::http;
-use crate::cluster;
 use crate::connect::ClientArgs;
 
 /// File names in the bundle and the HTTP paths that provide them.
@@ -71,5 +70,5 @@ async fn view(client: &ClientArgs, address: &str) -> Result<Vec<u8>, String> {
     let client = client.map_err(|error| error.to_string())?;
     let status = client.admin().cluster_info().await;
     let status = status.map_err(|error| error.to_string())?;
-    Ok(format!("{:#}\n", cluster::info_value(&status)).into_bytes())
+    Ok(format!("{:#}\n", timberline_json::cluster(&status)).into_bytes())
 }

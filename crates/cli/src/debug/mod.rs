@@ -20,7 +20,7 @@ use crate::connect::ClientArgs;
 use crate::failure::Failure;
 use crate::output::print_text;
 use crate::values::{count, parse_duration, show_size};
-use crate::{cluster, group, operation, partition};
+use crate::{cluster, group, partition};
 
 use archive::Archive;
 
@@ -176,7 +176,7 @@ async fn collect_cluster(
     match admin.cluster_health().await {
         Ok(health) => {
             let status = &health.status;
-            archive.add_json("cluster/info.json", &cluster::info_value(status))?;
+            archive.add_json("cluster/info.json", &timberline_json::cluster(status))?;
             archive.add_json("cluster/health.json", &cluster::health::value(&health))?;
             archive.add_json("cluster/racks.json", &cluster::racks_value(&health))?;
         }
@@ -200,7 +200,7 @@ async fn collect_cluster(
     }
     match admin.list_operations(true).await {
         Ok(all) => {
-            let value: Value = all.iter().map(operation::operation_value).collect();
+            let value: Value = timberline_json::list(&all);
             archive.add_json("cluster/operations.json", &value)?;
         }
         Err(error) => archive.note("cluster/operations.json", error),
@@ -219,7 +219,10 @@ async fn groups(admin: &Admin, timeout: Duration, archive: &mut Archive) -> Resu
         }
     };
     for error in &listed.errors {
-        archive.note(file, format!("listing a coordinator's groups: {error}"));
+        archive.note(
+            file,
+            format!("listing a coordinator's groups: {}", error.message),
+        );
     }
     let mut described = Vec::new();
     for (at, summary) in listed.groups.iter().enumerate() {
@@ -231,9 +234,9 @@ async fn groups(admin: &Admin, timeout: Duration, archive: &mut Archive) -> Resu
             );
             break;
         }
-        match group::lag::describe(admin, &summary.group).await {
-            Ok(group) => described.push(group::group_value(&group)),
-            Err(error) => archive.note(file, format!("group {}: {error}", summary.group)),
+        match group::lag::describe(admin, &summary.group_id).await {
+            Ok(group) => described.push(timberline_json::of(&group)),
+            Err(error) => archive.note(file, format!("group {}: {error}", summary.group_id)),
         }
     }
     archive.add_json(file, &Value::Array(described))

@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use timberline_client::{Client, ClusterRestore, RestoreRequest};
+use timberline_client::v1::RestoreClusterRequest;
+use timberline_client::{Client, RestoreRequest};
 
 use super::state::read;
 use super::{UpArgs, absolute, announce, start};
@@ -91,7 +92,7 @@ pub(crate) async fn run(args: BranchArgs) -> Result<(), Failure> {
     let options = started.cluster.client_options();
     let restore = async {
         let admin = Client::connect(options).await?.admin();
-        let mut request = ClusterRestore::new(&url);
+        let mut request = RestoreClusterRequest::new(&url);
         (request.at_ms, request.number) = (point.at_ms, point.number);
         (request.branch, request.download) = (true, args.download);
         if is_restored {
@@ -111,7 +112,14 @@ pub(crate) async fn run(args: BranchArgs) -> Result<(), Failure> {
             return Err(Failure::failed(format!("interrupted by {name}")).next("Run the command again to continue."));
         }
     };
-    if let Some(restore) = restore.or_else(|| Some(topics.first()?.from.clone())) {
+    if let Some(restore) = restore.or_else(|| {
+        topics
+            .first()
+            .map(|topic| timberline_client::v1::RestoreResponse {
+                point: topic.point.clone(),
+                source_cluster_id: topic.source_cluster_id.clone(),
+            })
+    }) {
         print_text(&summary(&restore, &topics))?;
     }
     let downloads = args.download && !is_restored;

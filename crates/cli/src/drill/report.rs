@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use timberline_workload::LatencySummary;
-use timberline_workload::drill::rebuild::{RebuildEvent, RebuildReport};
 use timberline_workload::drill::{DrillEvent, DrillKind, DrillReport, GapSummary, RolledBroker};
 
 use crate::output::key_values;
@@ -128,57 +127,11 @@ fn role(controller: bool) -> &'static str {
     }
 }
 
-pub(super) fn format_rebuild_event(event: &RebuildEvent) -> String {
-    match event {
-        RebuildEvent::Filled {
-            bootstrap,
-            dir,
-            log_start,
-            bytes,
-            elapsed,
-        } => format!(
-            "brokers at {bootstrap}, logs in {}; {:.0} MB from offset {log_start} on, written in {:.1} s\n",
-            dir.display(),
-            *bytes as f64 / 1e6,
-            elapsed.as_secs_f64()
-        ),
-        RebuildEvent::Started { broker, before } => {
-            format!(
-                "before: {}\nbroker {broker} is rebuilding its replica\n",
-                latencies(before)
-            )
-        }
-        RebuildEvent::Rebuilt { elapsed, during } => format!(
-            "during: {}\nin sync after {:.1} s\n",
-            latencies(during),
-            elapsed.as_secs_f64()
-        ),
-        RebuildEvent::Reading { broker } => format!("reading the log back from broker {broker}\n"),
-        _ => String::new(),
-    }
-}
-
 pub(crate) fn latencies(of: &LatencySummary) -> String {
     format!(
         "p50 {:.1}, p90 {:.1}, p99 {:.1}, max {:.0} ms",
         of.p50, of.p90, of.p99, of.max
     )
-}
-
-pub(super) fn rebuild_summary(report: &RebuildReport) -> String {
-    key_values(&[
-        ("rebuilt", format!("{:.0} MB", report.bytes as f64 / 1e6)),
-        ("took", format!("{:.1} s", report.rebuild_seconds)),
-        ("rate", format!("{:.1} MB/s", report.rebuild_mb_s)),
-        ("latency before", latencies(&report.before_ms)),
-        ("latency during rebuild", latencies(&report.during_ms)),
-        ("ratio of p99", format!("{:.2}", report.p99_ratio)),
-        ("acknowledged", report.acknowledged.to_string()),
-        ("read", report.read.to_string()),
-        ("lost", report.lost.to_string()),
-        ("duplicated", report.duplicated.to_string()),
-        ("errors", report.errors.to_string()),
-    ])
 }
 
 pub(super) fn summary(kind: DrillKind, report: &DrillReport) -> String {

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use clap::Args;
 use clap_complete::ArgValueCandidates;
-use serde_json::{Value, json};
-use timberline_client::{GroupExplanation, GroupFinding, Reason};
+use serde_json::json;
+use timberline_client::Reason;
+use timberline_client::v1::ExplainGroupResponse;
+use timberline_json as json;
 
 use crate::complete::groups;
 use crate::connect::AdminArgs;
@@ -43,35 +45,13 @@ pub(super) async fn explain(args: ExplainArgs) -> Result<(), Failure> {
         }
         response => response?,
     };
-    let value = json!({
-        "group": args.group,
-        "status": explanation.status,
-        "summary": explanation.summary,
-        "findings": explanation.findings.iter().map(finding_value).collect::<Value>(),
-        "notes": explanation.notes,
-    });
+    let value = json::merged(json!({"group": args.group}), json::of(&explanation));
     print(args.common.output, &value, || {
         text(&args.group, &explanation)
     })
 }
 
-fn finding_value(finding: &GroupFinding) -> Value {
-    let partitions = finding
-        .partitions
-        .iter()
-        .map(|at| json!({"topic": at.topic, "partition": at.partition, "offset": at.offset}));
-    json!({
-        "cause": finding.cause,
-        "summary": finding.summary,
-        "evidence": finding.evidence,
-        "advice": finding.advice,
-        "command": finding.command,
-        "partitions": partitions.collect::<Value>(),
-        "catch_up_ms": finding.catch_up.map(|time| time.as_millis() as u64),
-    })
-}
-
-fn text(group: &str, explanation: &GroupExplanation) -> String {
+fn text(group: &str, explanation: &ExplainGroupResponse) -> String {
     let mut blocks = vec![format!("group {group}: {}\n", explanation.status)];
     if explanation.findings.is_empty() {
         blocks[0] += &format!("{}\n", explanation.summary);

@@ -1,7 +1,8 @@
 //! The preview and confirmation of a reset that skips records.
 
 use clap::Args;
-use timberline_client::{ResetOutcome, ResetTarget, ResetTo};
+use timberline_client::v1::ResetOffsetsResult;
+use timberline_client::{ResetTarget, ResetTo};
 
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
@@ -27,16 +28,16 @@ impl ResetGuard {
         common: &AdminArgs,
         (noun, name): (&str, &str),
         mut targets: Vec<ResetTarget>,
-        reset: impl AsyncFn(&[ResetTarget], bool) -> Result<Vec<ResetOutcome>, Failure>,
-    ) -> Result<Vec<ResetOutcome>, Failure> {
+        reset: impl AsyncFn(&[ResetTarget], bool) -> Result<Vec<ResetOffsetsResult>, Failure>,
+    ) -> Result<Vec<ResetOffsetsResult>, Failure> {
         // A move to the beginning passes only records that are already deleted.
         let is_rewind = targets.iter().all(|target| target.to == ResetTo::Earliest);
         if is_rewind || self.yes && !self.dry_run {
             return reset(&targets, self.dry_run).await;
         }
         let preview = reset(&targets, true).await?;
-        let skipped = |outcome: &ResetOutcome| {
-            let ahead = outcome.result.as_ref().ok()? - outcome.before?;
+        let skipped = |outcome: &ResetOffsetsResult| {
+            let ahead = outcome.result().ok()? - outcome.offset_before?;
             usize::try_from(ahead).ok().filter(|ahead| *ahead > 0)
         };
         let skipped: Vec<usize> = preview.iter().filter_map(skipped).collect();
@@ -61,10 +62,10 @@ impl ResetGuard {
     }
 }
 
-fn exact_target(outcome: ResetOutcome) -> Option<ResetTarget> {
+fn exact_target(outcome: ResetOffsetsResult) -> Option<ResetTarget> {
     Some(ResetTarget {
-        topic: outcome.topic,
+        to: ResetTo::Offset(outcome.result().ok()?),
         partitions: vec![outcome.partition],
-        to: ResetTo::Offset(outcome.result.ok()?),
+        topic: outcome.topic,
     })
 }

@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use clap::Args;
 use clap_complete::ArgValueCandidates;
-use timberline_client::{Admin, GroupDescription, GroupPartition};
+use timberline_client::Admin;
+use timberline_client::v1::{DescribeGroupRequest, DescribeGroupResponse, GroupPartition};
+use timberline_json as json;
 use timberline_record::TotalLag;
 
-use super::partition_value;
 use crate::complete::{groups, topics};
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, print};
+use crate::output::{columns, or_dash, print};
 use crate::signals::Signals;
-use crate::values::{count, parse_duration, show_duration, show_time};
+use crate::values::{count, millis, parse_duration, show_duration, show_time};
 use crate::waiting::transaction_note;
 
 /// Show a group's lag per partition.
@@ -55,11 +56,15 @@ pub(super) struct LagArgs {
 pub(crate) async fn describe(
     admin: &Admin,
     group: &str,
-) -> timberline_client::Result<GroupDescription> {
-    let mut group = admin.describe_group(group, true).await?;
+) -> timberline_client::Result<DescribeGroupResponse> {
+    let request = DescribeGroupRequest {
+        group_id: group.to_owned(),
+        no_lag: false,
+    };
+    let mut group = admin.call(request).await?;
     for entry in &mut group.partitions {
-        if entry.committed.is_none() && entry.lag != Some(0) {
-            (entry.lag, entry.lag_time) = (None, None);
+        if entry.committed_offset.is_none() && entry.lag != Some(0) {
+            (entry.lag, entry.lag_ms) = (None, None);
         }
     }
     Ok(group)
@@ -71,11 +76,11 @@ pub(super) async fn total_lag(admin: &Admin, group: &str) -> Option<i64> {
     let committed = group
         .partitions
         .iter()
-        .filter(|entry| entry.committed.is_some());
+        .filter(|entry| entry.committed_offset.is_some());
     TotalLag::of(committed.map(|entry| entry.lag), group.has_hidden_topics).exact()
 }
 
-pub(super) fn lags_in(group: &GroupDescription, topic: &str, partition: i32) -> bool {
+pub(super) fn lags_in(group: &DescribeGroupResponse, topic: &str, partition: i32) -> bool {
     group
         .partitions
         .iter()
@@ -83,7 +88,7 @@ pub(super) fn lags_in(group: &GroupDescription, topic: &str, partition: i32) -> 
 }
 
 /// Why a group's partitions do not show its whole lag.
-pub(super) fn missing_topics(group: &GroupDescription) -> Option<&'static str> {
+pub(super) fn missing_topics(group: &DescribeGroupResponse) -> Option<&'static str> {
     match group.has_hidden_topics {
         true => Some("the lag in topics that you may not describe is unknown"),
         false if group.partitions.is_empty() => {
@@ -114,7 +119,9 @@ pub(super) fn known_lag<'a>(
         remark += &format!(" (the lag of {number} without a committed offset is unknown)");
     }
     remark.extend(missing.map(|why| format!(" ({why})")));
-    let is_unknown = partitions.clone().all(|entry| entry.committed.is_none());
+    let is_unknown = partitions
+        .clone()
+        .all(|entry| entry.committed_offset.is_none());
     let sum = partitions.filter_map(|entry| entry.lag).sum();
     ((!is_unknown).then_some(sum), remark)
 }
@@ -122,7 +129,7 @@ pub(super) fn known_lag<'a>(
 pub(super) fn lag_table(partitions: &[&GroupPartition]) -> String {
     let number = |number: Option<i64>| number.map_or("-".to_owned(), |number| number.to_string());
     let row = |entry: &&GroupPartition| {
-        let age = entry.lag_time.map(|time| {
+        let age = entry.lag_ms.map(millis).map(|time| {
             // Show milliseconds only for ages below one second.
             let displayed = match time.as_secs() {
                 0 => Duration::from_millis(time.as_millis() as u64),
@@ -133,18 +140,18 @@ pub(super) fn lag_table(partitions: &[&GroupPartition]) -> String {
         vec![
             entry.topic.clone(),
             entry.partition.to_string(),
-            number(entry.committed),
-            number(entry.end),
+            number(entry.committed_offset),
+            number(entry.end_offset),
             match &entry.error {
                 Some(error) => error
-                    .reason
+                    .reason()
                     .map_or("error", |reason| reason.as_str())
                     .to_owned(),
                 None => number(entry.lag),
             },
             age.unwrap_or_else(|| "-".to_owned()),
             entry.committed_at_ms.map_or("-".to_owned(), show_time),
-            entry.member_id.clone().unwrap_or_else(|| "-".to_owned()),
+            or_dash(&entry.member_id),
         ]
     };
     let headers = [
@@ -213,10 +220,7 @@ async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
         lags_in(&group, topic, number)
     })
     .await;
-    let values = displayed
-        .iter()
-        .map(|entry| partition_value(entry))
-        .collect();
+    let values = json::list(displayed.iter().copied());
     print(args.common.output, &values, || {
         let (lag, unknown) = known_lag(group.partitions.iter().filter(is_in_topic), missing);
         let end = match args.watch {
@@ -229,7 +233,7 @@ async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
             lag.map_or("unknown lag".to_owned(), |lag| count(lag, "record")
                 + " behind"),
             count(displayed.len(), "partition"),
-            group.state.as_str(),
+            group.state().as_str(),
         )
     })
 }

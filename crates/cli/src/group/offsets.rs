@@ -6,10 +6,12 @@ use std::io::{Write, stderr};
 use clap::{ArgGroup, Args};
 use clap_complete::ArgValueCandidates;
 use serde_json::json;
+use timberline_client::v1::ResetOffsetsResult;
 use timberline_client::{
-    Admin, ApiError, GroupDescription, PointChoice, Position, Reason, ResetOutcome, ResetTarget,
-    ResetTo, TopicSelection,
+    Admin, ApiError, GroupDescription, PointChoice, Position, Reason, ResetTarget, ResetTo,
+    TopicSelection,
 };
+use timberline_json as json;
 
 use super::guard::ResetGuard;
 use super::sources;
@@ -136,17 +138,17 @@ pub(super) async fn seek(args: SeekArgs) -> Result<(), Failure> {
             .reset_group_offsets(&args.group, &targets, true)
             .await?;
         for (outcome, target) in outcomes.iter_mut().zip(&targets) {
-            if let Err(error) = &mut outcome.result {
+            if let Some(error) = &mut outcome.error {
                 outcome.topic.clone_from(&target.topic);
                 outcome.partition = target.partitions[0];
-                if error.reason == Some(Reason::OffsetOutOfRange) {
+                if error.reason() == Some(Reason::OffsetOutOfRange) {
                     error
                         .message
                         .insert_str(0, &format!("{}/{}: ", outcome.topic, outcome.partition));
                 }
             }
         }
-        let is_valid = outcomes.iter().all(|outcome| outcome.result.is_ok());
+        let is_valid = outcomes.iter().all(|outcome| outcome.error.is_none());
         if is_valid {
             outcomes = apply(targets).await?;
         }
@@ -179,39 +181,31 @@ pub(super) async fn seek(args: SeekArgs) -> Result<(), Failure> {
 /// Prints the outcome of a reset, and fails if any partition did.
 pub(crate) fn print_reset(
     output: Format,
-    outcomes: Vec<ResetOutcome>,
+    outcomes: Vec<ResetOffsetsResult>,
     dry_run: bool,
 ) -> Result<(), Failure> {
-    let value = |entry: &ResetOutcome| {
-        let mut value = json!({
-            "topic": entry.topic,
-            "partition": entry.partition,
-            "before": entry.before,
-            "offset": entry.result.as_ref().ok(),
-            "changed": entry.result.is_ok() && !dry_run,
-        });
-        if let Err(error) = &entry.result {
-            value["error"] = error.message.as_str().into();
-            value["reason"] = error.reason.map(|reason| reason.as_str()).into();
-        }
-        value
+    let value = |entry: &ResetOffsetsResult| {
+        json::merged(
+            json::of(entry),
+            json!({"changed": entry.error.is_none() && !dry_run}),
+        )
     };
     let values = outcomes.iter().map(value).collect();
     print(output, &values, || {
         // If all partitions failed with the same error, report it only once, below.
-        let error = |entry: &ResetOutcome| entry.result.as_ref().err().map(|e| e.message.clone());
+        let error = |entry: &ResetOffsetsResult| entry.error.as_ref().map(|e| e.message.clone());
         let first = outcomes.first().and_then(error);
         if first.is_some() && outcomes.iter().all(|entry| error(entry) == first) {
             return String::new();
         }
-        let row = |entry: &ResetOutcome| {
+        let row = |entry: &ResetOffsetsResult| {
             vec![
                 entry.topic.clone(),
                 entry.partition.to_string(),
                 entry
-                    .before
+                    .offset_before
                     .map_or("-".to_owned(), |offset| offset.to_string()),
-                match &entry.result {
+                match entry.result() {
                     Ok(offset) => offset.to_string(),
                     Err(error) => error
                         .reason
@@ -224,7 +218,7 @@ pub(crate) fn print_reset(
         let headers = ["TOPIC", "PARTITION", "BEFORE", after];
         columns(&headers, &headers[1..], outcomes.iter().map(row).collect())
     })?;
-    let failed = outcomes.into_iter().find_map(|entry| entry.result.err());
+    let failed = outcomes.into_iter().find_map(|entry| entry.result().err());
     failed.map_or(Ok(()), |error| Err(failure_of(error)))
 }
 
@@ -241,7 +235,8 @@ async fn high_watermarks(
     } in targets
     {
         if partitions.is_empty() {
-            partitions.extend(0..admin.describe_topic(&topic).await?.topic.partitions.len() as i32);
+            partitions
+                .extend(0..admin.describe_topic(&topic).await?.topic().partitions.len() as i32);
         }
         let items: Vec<_> = partitions
             .into_iter()
@@ -261,7 +256,7 @@ async fn high_watermarks(
 async fn warn_of_skipped(admin: &Admin, topic: &str, moved: usize, reason: &str) {
     // A topic that cannot be described fails in the reset, with its own error.
     let described = admin.describe_topic(topic).await;
-    let all = described.map_or(0, |described| described.topic.partitions.len());
+    let all = described.map_or(0, |described| described.topic().partitions.len());
     if all > moved {
         let others = count(all - moved, "partition");
         let _ = writeln!(
@@ -392,7 +387,7 @@ async fn delete_offsets(
         let selection = [TopicSelection::all(topic)];
         let outcomes = admin.delete_group_offsets(&args.group, &selection).await?;
         if let Some(error) = outcomes.iter().find_map(|entry| entry.error.clone()) {
-            return Err(failure_of(error));
+            return Err(timberline_client::Error::from(error).into());
         }
         forgotten = outcomes.iter().map(|entry| entry.partition).collect();
     }

@@ -3,7 +3,9 @@
 use clap::Args;
 use clap_complete::ArgValueCandidates;
 use serde_json::{Value, json};
-use timberline_client::{Admin, GroupRepair};
+use timberline_client::Admin;
+use timberline_client::v1::RepairGroupResponse;
+use timberline_json as json;
 
 use crate::complete::groups;
 use crate::confirm::confirm;
@@ -61,14 +63,11 @@ pub(super) async fn repair(args: RepairArgs) -> Result<(), Failure> {
         }
         repairs.push((group, repair));
     }
-    let value = |(group, repair): &(String, GroupRepair)| {
-        json!({
-            "group": group,
-            "damaged": repair.unread_records > 0,
-            "repaired": repair.unread_records > 0 && !args.dry_run,
-            "unread_records": repair.unread_records,
-            "offsets": repair.offsets,
-        })
+    let value = |(group, repair): &(String, RepairGroupResponse)| {
+        let is_damaged = repair.unread_records > 0;
+        let head =
+            json!({"group": group, "damaged": is_damaged, "repaired": is_damaged && !args.dry_run});
+        json::merged(head, json::of(repair))
     };
     let values: Value = repairs.iter().map(value).collect();
     print(args.common.output, &values, || match repairs.is_empty() {
@@ -89,7 +88,7 @@ async fn damaged(admin: &Admin) -> Result<Vec<String>, Failure> {
     Ok(groups)
 }
 
-fn line((group, repair): &(String, GroupRepair), dry_run: bool) -> String {
+fn line((group, repair): &(String, RepairGroupResponse), dry_run: bool) -> String {
     if repair.unread_records == 0 {
         return format!("{group} is not damaged\n");
     }

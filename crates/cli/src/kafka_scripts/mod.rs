@@ -1,8 +1,11 @@
 //! Replacements for the scripts of Kafka that containers use for health checks, set-up and trials.
-//! The binary acts as one of them if a link gives it that name. See `docs/reference/kafka-image.md`.
+//! The binary acts as one of them if a link gives it that name. See `docs/migrating/kafka-image.md`.
 //!
 //! Options, results and the exit status 1 for a failure follow Kafka's, because callers depend on
 //! them. Errors have Timberline's format, and APIs are listed without their names.
+//!
+//! Kafka's own scripts need a JVM, which takes seconds for each health check. Wrappers around the
+//! `timberline` commands would need a gRPC address, which the callers do not know.
 
 mod cluster;
 mod configs;

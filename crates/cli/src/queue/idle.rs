@@ -5,7 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use timberline_client::{Admin, QueuePartition, Reason, RecordFilter, RecordState};
+use timberline_client::v1::{QueuePartition, QueueRecordState};
+use timberline_client::{Admin, Reason, RecordFilter};
 
 use super::failure;
 use crate::failure::Failure;
@@ -58,7 +59,7 @@ impl<'a> IdleCheck<'a> {
         for at in &partitions {
             if self.has_ready(at).await.map_err(unknown)? {
                 // Other workers hold all locks, for as long as their jobs take.
-                if at.limit.as_deref() == Some("locks") {
+                if at.limit == "locks" {
                     self.reset();
                 }
                 return match self.ready_since.get_or_insert_with(Instant::now).elapsed()
@@ -87,15 +88,15 @@ impl<'a> IdleCheck<'a> {
         }
         // The leader may still be reading the keys that precede a ready record. Unread records
         // are listed first, so that one which becomes ready between the two calls is not missed.
-        let is_reading = !matches!(at.limit.as_deref(), Some("unfinished" | "memory"));
-        Ok(is_reading && self.has(at, RecordState::Unread).await?
-            || self.has(at, RecordState::Ready).await?)
+        let is_reading = !matches!(at.limit.as_str(), "unfinished" | "memory");
+        Ok(is_reading && self.has(at, QueueRecordState::Unread).await?
+            || self.has(at, QueueRecordState::Ready).await?)
     }
 
     async fn has(
         &self,
         at: &QueuePartition,
-        state: RecordState,
+        state: QueueRecordState,
     ) -> timberline_client::Result<bool> {
         let mut filter = RecordFilter::default();
         filter.state = Some(state);
@@ -114,9 +115,9 @@ impl<'a> IdleCheck<'a> {
 
 /// Why a partition cannot deliver the records that it may have.
 fn obstacle(at: &QueuePartition) -> Option<&str> {
-    let is_paused = at.limit.as_deref() == Some("leader_change") && at.lag != Some(at.locked);
+    let is_paused = at.limit == "leader_change" && at.lag != Some(at.locked);
     let error = at.error.as_ref().map(|error| error.message.as_str());
-    (error.or(at.problem.as_deref()))
+    (error.or(Some(at.problem.as_str()).filter(|text| !text.is_empty())))
         .or(is_paused.then_some("delivery is paused for a leader change"))
 }
 

@@ -7,17 +7,19 @@ use std::time::Duration;
 use clap::Args;
 use clap_complete::ArgValueCandidates;
 use serde_json::{Value, json};
-use timberline_client::{
-    Admin, QueuePartition, Reason, RecordAction, RecordFilter, RecordState, UnfinishedRecord,
+use timberline_client::v1::{
+    QueuePartition, QueueRecordAction, QueueRecordState, UnfinishedRecord,
 };
+use timberline_client::{Admin, Reason, RecordFilter};
+use timberline_json as json;
 
 use super::{failure, warn};
 use crate::complete::{queues, topics};
 use crate::confirm::confirm_for;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, key_text, print, printable};
-use crate::values::{count, show_duration};
+use crate::output::{columns, present, print, printable};
+use crate::values::{count, millis, show_duration};
 
 /// The number of records that `retry --all` lists at a time.
 const PAGE_RECORDS: usize = 1_000;
@@ -152,45 +154,24 @@ impl Scope {
 }
 
 fn record_value((at, record): &(&QueuePartition, UnfinishedRecord)) -> Value {
-    let remaining_ms = |state| {
-        record
-            .remaining
-            .filter(|_| record.state == state)
-            .map(|time| time.as_millis() as u64)
-    };
-    json!({
-        "topic": at.topic,
-        "partition": at.partition,
-        "offset": record.offset,
-        "state": record.state.as_str(),
-        "attempts": record.attempts,
-        "key": record.key.as_deref().map(key_text),
-        "key_bytes": record.key_bytes,
-        "timestamp_ms": record.timestamp_ms,
-        "holder": record.holder,
-        "lock_expires_in_ms": remaining_ms(RecordState::Locked),
-        "next_attempt_in_ms": remaining_ms(RecordState::Retrying),
-        "blocked_by": record.blocked_by,
-        "problem": record.problem,
-    })
+    json::merged(
+        json!({"topic": at.topic, "partition": at.partition}),
+        json::of(record),
+    )
 }
 
 fn record_row((at, record): &(&QueuePartition, UnfinishedRecord)) -> Vec<String> {
-    let remaining = record
-        .remaining
-        .unwrap_or_default()
-        .as_millis()
-        .div_ceil(1_000);
+    let remaining = millis(record.remaining_ms()).as_millis().div_ceil(1_000);
     let remaining = show_duration(Duration::from_secs(remaining as u64));
-    let detail = match (record.state, &record.holder, record.blocked_by) {
+    let detail = match (record.state(), present(&record.holder), record.blocked_by) {
         (_, Some(holder), _) => Some(format!("held by {holder}; the lock expires in {remaining}")),
-        (RecordState::Retrying, ..) => Some(format!("next attempt in {remaining}")),
+        (QueueRecordState::Retrying, ..) => Some(format!("next attempt in {remaining}")),
         (.., blocker) => blocker.map(|offset| format!("waits for offset {offset}")),
     };
-    let details = Vec::from_iter(detail.into_iter().chain(record.problem.clone()));
-    let key = match (&record.key, &record.problem) {
-        (Some(key), _) if key.len() < record.key_bytes => key_text(key) + "…",
-        (Some(key), _) => key_text(key),
+    let details = Vec::from_iter(detail.into_iter().chain(present(&record.problem)));
+    let key = match (&record.key, present(&record.problem)) {
+        (Some(key), _) if key.len() < record.key_bytes as usize => json::key_text(key) + "…",
+        (Some(key), _) => json::key_text(key),
         (None, Some(_)) => "?".to_owned(),
         (None, None) => "-".to_owned(),
     };
@@ -199,7 +180,7 @@ fn record_row((at, record): &(&QueuePartition, UnfinishedRecord)) -> Vec<String>
         at.partition.to_string(),
         record.offset.to_string(),
         record.attempts.to_string(),
-        record.state.as_str().to_owned(),
+        record.state().as_str().to_owned(),
         printable(&key),
         printable(&details.join("; ")),
     ]
@@ -210,7 +191,7 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
     let partitions = args.scope.partitions(&admin).await?;
     let mut filter = RecordFilter::default();
     filter.from_offset = args.from;
-    filter.state = args.state.as_deref().and_then(RecordState::named);
+    filter.state = args.state.as_deref().and_then(QueueRecordState::parse);
     filter.key = args.key.map(|key| key.into_vec().into());
     let (limit, mut records, mut failed) = (args.limit as usize, Vec::new(), None);
     for at in &partitions {
@@ -286,7 +267,7 @@ impl Outcome {
         admin: &Admin,
         queue: &str,
         (at, offsets): (&QueuePartition, &[i64]),
-        action: RecordAction,
+        action: QueueRecordAction,
         force: bool,
     ) -> Result<(), Failure> {
         let mut offsets = offsets.to_vec();
@@ -313,7 +294,7 @@ impl Outcome {
         at: &QueuePartition,
     ) -> Result<(), Failure> {
         let mut filter = RecordFilter::default();
-        filter.state = Some(RecordState::Retrying);
+        filter.state = Some(QueueRecordState::Retrying);
         loop {
             let listed =
                 admin.list_queue_records(queue, (&at.topic, at.partition), &filter, PAGE_RECORDS);
@@ -323,8 +304,14 @@ impl Outcome {
                 return Ok(());
             };
             filter.from_offset = last + 1;
-            self.apply(admin, queue, (at, &offsets), RecordAction::Retry, false)
-                .await?;
+            self.apply(
+                admin,
+                queue,
+                (at, &offsets),
+                QueueRecordAction::Retry,
+                false,
+            )
+            .await?;
         }
     }
 
@@ -356,7 +343,7 @@ pub(super) async fn retry(args: RetryArgs) -> Result<(), Failure> {
                 &admin,
                 queue,
                 (&at, &args.offsets),
-                RecordAction::Retry,
+                QueueRecordAction::Retry,
                 args.force,
             )
             .await?;
@@ -384,8 +371,8 @@ pub(super) async fn discard(args: DiscardArgs) -> Result<(), Failure> {
     );
     let at = args.scope.single(&admin).await?;
     let (action, result) = match args.dead_letter {
-        true => (RecordAction::DeadLetter, "dead-lettering"),
-        false => (RecordAction::Discard, "discarded"),
+        true => (QueueRecordAction::DeadLetter, "dead-lettering"),
+        false => (QueueRecordAction::Discard, "discarded"),
     };
     if !args.yes && !args.dead_letter {
         confirm_for(

@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use clap_complete::ArgValueCandidates;
 use serde_json::{Value, json};
+use timberline_client::v1::{QueueSetup, QueueSummary};
 use timberline_client::{
     Admin, ConfigChange, ConfigEntry, ConfigSource, DEAD_LETTER_TOPIC, Error, ErrorCause, NewQueue,
-    QueueSettings, QueueSetup, QueueSummary,
+    QueueSettings,
 };
 
 use super::{failure, warn};
@@ -144,7 +145,7 @@ pub(super) async fn check_for_loop(admin: &Admin, queue: &str) {
 
 async fn summary_of(admin: &Admin, queue: &str) -> Option<QueueSummary> {
     let mut queues = admin.list_queues().await.ok()?.queues.into_iter();
-    queues.find(|summary| summary.group == queue)
+    queues.find(|summary| summary.group_id == queue)
 }
 
 fn warn_of_loop(queue: &QueueSummary) {
@@ -210,7 +211,10 @@ pub(super) fn summary(entries: &[ConfigEntry]) -> Vec<(&'static str, String)> {
 
 /// Prints the warnings, and returns a line for each created topic.
 fn report(setup: &QueueSetup) -> String {
-    setup.warnings.iter().for_each(|message| warn(message));
+    setup
+        .warnings
+        .iter()
+        .for_each(|warning| warn(&warning.to_string()));
     setup
         .created_topics
         .iter()
@@ -277,7 +281,7 @@ pub(super) async fn configure(args: ConfigureArgs) -> Result<(), Failure> {
     let is_wide = args.common.output.is_wide();
     print(args.common.output, &settings_value(&entries), || {
         let row = |entry: &ConfigEntry| {
-            let source = if entry.source == ConfigSource::Topic {
+            let source = if entry.source() == ConfigSource::Topic {
                 "set"
             } else {
                 "default"

@@ -1,22 +1,22 @@
 //! `timberline queue list` and `timberline queue describe`.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
 use clap_complete::ArgValueCandidates;
 use futures::{StreamExt, stream};
-use serde_json::{Value, json};
-use timberline_client::{Error, QueueDescription, QueuePartition, Reason};
+use timberline_client::v1::{DescribeQueueResponse, QueuePartition};
+use timberline_client::{Error, Reason};
+use timberline_json as json;
 
 use super::failure;
 use super::settings::{settings_value, summary};
 use crate::complete::queues;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, key_values, print, printable};
+use crate::output::{columns, key_values, or_dash, print, printable};
 use crate::scheduled::{self, Scheduled};
-use crate::values::show_duration;
+use crate::values::{millis, show_duration};
 
 /// The number of queues that a listing describes at a time.
 const CONCURRENT_DESCRIBES: usize = 8;
@@ -46,90 +46,22 @@ pub(super) struct DescribeArgs {
     common: AdminArgs,
 }
 
-fn sum(queue: &QueueDescription, value: fn(&QueuePartition) -> i64) -> i64 {
-    queue.partitions.iter().map(value).sum()
-}
-
-fn lag(queue: &QueueDescription) -> Option<i64> {
-    queue.partitions.iter().map(|partition| partition.lag).sum()
-}
-
-fn oldest(queue: &QueueDescription) -> Option<Duration> {
-    queue
-        .partitions
-        .iter()
-        .filter_map(|partition| partition.oldest)
-        .max()
-}
-
-fn topics(queue: &QueueDescription) -> Vec<&str> {
-    let topics: BTreeSet<_> = queue
-        .partitions
-        .iter()
-        .map(|at| at.topic.as_str())
-        .collect();
-    topics.into_iter().collect()
-}
-
 fn show_number(number: Option<i64>) -> String {
     number.map_or("-".to_owned(), |number| number.to_string())
 }
 
-fn show_age(age: Option<Duration>) -> String {
-    let age = age
+fn show_age(ms: Option<i64>) -> String {
+    let age = ms
+        .map(millis)
         .filter(|age| !age.is_zero())
         .map(|age| Duration::from_secs(age.as_secs()));
     age.map_or("-".to_owned(), show_duration)
 }
 
-fn queue_value(queue: &QueueDescription) -> Value {
-    json!({
-        "queue": queue.group,
-        "topics": topics(queue),
-        "workers": queue.workers,
-        "lag": lag(queue),
-        "oldest_ms": oldest(queue).map(|age| age.as_millis() as u64),
-        "locked": sum(queue, |at| at.locked),
-        "retrying": sum(queue, |at| at.retrying),
-        "dead_letters_pending": sum(queue, |at| at.dead_letters_pending),
-        "accepted": sum(queue, |at| at.accepted),
-        "dead_lettered": sum(queue, |at| at.dead_lettered),
-        "dropped": sum(queue, |at| at.dropped),
-        "lost": sum(queue, |at| at.lost),
-        "skipped": sum(queue, |at| at.skipped),
-        "discarded": sum(queue, |at| at.discarded),
-        "awaiting_redrive": queue.awaiting_redrive,
-        "shares_dead_letter_topic": queue.shares_dead_letter_topic,
-    })
-}
-
-fn partition_value(partition: &QueuePartition) -> Value {
-    json!({
-        "topic": partition.topic,
-        "partition": partition.partition,
-        "start": partition.start_offset,
-        "end": partition.end_offset,
-        "lag": partition.lag,
-        "oldest_ms": partition.oldest.map(|age| age.as_millis() as u64),
-        "locked": partition.locked,
-        "retrying": partition.retrying,
-        "dead_letters_pending": partition.dead_letters_pending,
-        "limit": partition.limit,
-        "problem": problem(partition),
-    })
-}
-
-fn problem(partition: &QueuePartition) -> Option<&String> {
-    partition
-        .problem
-        .as_ref()
-        .or(partition.error.as_ref().map(|error| &error.message))
-}
-
 pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
     let listed = admin.list_queues().await?;
-    let described = stream::iter(&listed.groups).map(|group| admin.describe_queue(group));
+    let described = stream::iter(&listed.queues).map(|queue| admin.describe_queue(&queue.group_id));
     let described: Vec<_> = described.buffered(CONCURRENT_DESCRIBES).collect().await;
     let (mut queues, mut error) = (
         Vec::new(),
@@ -144,16 +76,21 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
     }
     print(
         args.common.output,
-        &queues.iter().map(queue_value).collect(),
+        &queues.iter().map(json::queue).collect(),
         || {
-            let row = |queue: &QueueDescription| {
+            let row = |queue: &DescribeQueueResponse| {
                 vec![
-                    queue.group.clone(),
-                    topics(queue).join(","),
+                    queue.group_id.clone(),
+                    Vec::from_iter(queue.topics()).join(","),
                     queue.workers.to_string(),
-                    show_number(lag(queue)),
-                    show_age(oldest(queue)),
-                    sum(queue, |at| at.dead_lettered).to_string(),
+                    show_number(queue.lag()),
+                    show_age(queue.oldest_ms()),
+                    queue
+                        .partitions
+                        .iter()
+                        .map(|at| at.totals().dead_lettered)
+                        .sum::<i64>()
+                        .to_string(),
                     show_number(queue.awaiting_redrive),
                 ]
             };
@@ -174,7 +111,7 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
     })
 }
 
-fn partition_table(queue: &QueueDescription) -> String {
+fn partition_table(queue: &DescribeQueueResponse) -> String {
     let row = |at: &QueuePartition| {
         vec![
             at.topic.clone(),
@@ -184,8 +121,8 @@ fn partition_table(queue: &QueueDescription) -> String {
             show_number(at.lag),
             at.locked.to_string(),
             at.retrying.to_string(),
-            show_age(at.oldest),
-            at.limit.clone().unwrap_or("-".to_owned()),
+            show_age(at.oldest_ms),
+            or_dash(&at.limit),
         ]
     };
     let headers = [
@@ -205,7 +142,7 @@ fn partition_table(queue: &QueueDescription) -> String {
         queue.partitions.iter().map(row).collect(),
     );
     for at in &queue.partitions {
-        if let Some(problem) = problem(at) {
+        if let Some(problem) = at.problem_or_error() {
             text += &format!("{}/{}: {}\n", at.topic, at.partition, printable(problem));
         }
     }
@@ -219,18 +156,17 @@ pub(super) async fn describe(args: DescribeArgs) -> Result<(), Failure> {
         Err(error) if error.reason() == Some(Reason::PermissionDenied) => None,
         entries => Some(entries?),
     };
-    let mut value = queue_value(&queue);
+    let mut value = json::queue(&queue);
     value["settings"] = settings.as_deref().map(settings_value).into();
-    value["partitions"] = queue.partitions.iter().map(partition_value).collect();
+    value["partitions"] = json::list(&queue.partitions);
     let scheduled = scheduled::look_up(&admin, queue.partitions.iter().map(|at| &at.topic)).await;
     if !scheduled.is_empty() {
         value["scheduled"] = scheduled.iter().map(Scheduled::value).collect();
     }
-    let members = queue.members.iter();
-    value["members"] = members.map(|member| json!({"member": member.member_id, "client": member.client_id, "host": member.host, "topics": member.topics})).collect();
+    value["members"] = json::list(&queue.members);
     print(args.common.output, &value, || {
         let mut rows = vec![
-            ("queue", queue.group.clone()),
+            ("queue", queue.group_id.clone()),
             ("workers", queue.workers.to_string()),
         ];
         rows.extend(settings.as_deref().map(summary).unwrap_or_default());

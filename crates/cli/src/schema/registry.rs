@@ -2,13 +2,14 @@
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use timberline_client::RegistryRole;
+use timberline_client::v1::RegistryRole;
+use timberline_json as json;
 
 use super::api::{Api, text};
 use super::import::{ImportOptions, import};
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{key_values, print};
+use crate::output::{key_values, present, print};
 use crate::values::{count, show_size};
 
 /// Enable the schema registry, or move to it from another one.
@@ -122,39 +123,32 @@ pub(crate) async fn run(args: RegistryArgs) -> Result<(), Failure> {
         }
         _ => "the registry has no topic\n",
     };
-    print(common.output, &json!({"role": role.as_str()}), || {
-        meaning.to_owned()
-    })
+    let name = match role {
+        RegistryRole::Unspecified => "none",
+        role => role.as_str(),
+    };
+    print(common.output, &json!({"role": name}), || meaning.to_owned())
 }
 
 async fn status(common: &AdminArgs) -> Result<(), Failure> {
     let admin = common.admin().await?;
     let (status, mut mode) = (admin.registry_status().await?, json!({}));
-    if status.topic.is_some() {
+    if !status.topic.is_empty() {
         mode = Api::Cluster(admin).get("/mode").await?;
     }
-    let value = json!({
-        "role": status.role.as_str(),
-        "topic": status.topic,
-        "mode": mode["mode"],
-        "subjects": status.subjects,
-        "schemas": status.schemas,
-        "stored_bytes": status.stored_bytes,
-        "unsupported_records": status.unsupported_records,
-        "first_unsupported": status.first_unsupported,
-    });
-    print(common.output, &value, || match &status.topic {
+    let value = json::merged(json::of(&status), json!({"mode": mode["mode"]}));
+    print(common.output, &value, || match present(&status.topic) {
         None => "the registry has no topic; see `timberline registry enable`\n".to_owned(),
         Some(topic) => key_values(&[
-            ("role", status.role.as_str().to_owned()),
-            ("topic", topic.clone()),
+            ("role", status.role().as_str().to_owned()),
+            ("topic", topic),
             ("mode", text(&mode, "mode").to_owned()),
             ("subjects", status.subjects.to_string()),
             ("schemas", status.schemas.to_string()),
             ("size", show_size(status.stored_bytes as i64)),
         ]),
     })?;
-    status.first_unsupported.map_or(Ok(()), |first| {
+    present(&status.first_unsupported).map_or(Ok(()), |first| {
         let message = format!(
             "the topic has {}; the first is at {first}",
             count(status.unsupported_records, "unsupported record")

@@ -1,4 +1,4 @@
-//! `timberline server --ephemeral`: a broker for the duration of a test (ADR 0046).
+//! `timberline server --ephemeral`: a broker for the duration of a test.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;

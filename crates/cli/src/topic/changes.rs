@@ -67,7 +67,10 @@ pub(super) async fn destructive(
     let mut found = Vec::new();
     for (topic, preview) in topics.iter().zip(previews) {
         let (is_destructive, warnings) = match preview {
-            Ok(preview) => (preview.is_destructive, preview.warnings),
+            Ok(preview) => (
+                preview.needs_confirmation(),
+                preview.warnings.iter().map(ToString::to_string).collect(),
+            ),
             // The change reports these.
             Err(error)
                 if matches!(

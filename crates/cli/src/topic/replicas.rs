@@ -3,7 +3,9 @@
 use clap::Args;
 use clap_complete::ArgValueCandidates;
 use serde_json::json;
-use timberline_client::{Admin, OperationKind, PartitionInfo, TopicInfo};
+use timberline_client::v1::OperationKind;
+use timberline_client::{Admin, PartitionInfo, TopicInfo};
+use timberline_json as json;
 
 use crate::complete::topics;
 use crate::connect::AdminArgs;
@@ -44,16 +46,18 @@ pub(super) async fn run(args: FactorArgs) -> Result<(), Failure> {
         .await?;
     let pending = match args.waiting.begin().filter(|_| !args.dry_run) {
         Some(wait) => await_factor(&admin, &args, wait).await.map(|()| 0)?,
-        None => {
-            pending_partitions(&admin.describe_topic(&args.topic).await?.topic, args.factor).len()
-        }
+        None => pending_partitions(
+            admin.describe_topic(&args.topic).await?.topic(),
+            args.factor,
+        )
+        .len(),
     };
     let value = json!({
         "topic": args.topic,
         "replication_factor": args.factor,
         "dry_run": args.dry_run,
         "pending_partitions": pending,
-        "estimate": effect.as_ref().map(estimate::value),
+        "estimate": effect.as_ref().map(json::of),
     });
     print(args.common.output, &value, || {
         let (topic, replicas) = (&args.topic, count(args.factor, "replica"));
@@ -84,15 +88,16 @@ async fn await_factor(admin: &Admin, args: &FactorArgs, mut wait: Wait) -> Resul
         let topic = wait
             .poll(async || admin.describe_topic(&args.topic).await)
             .await?
-            .topic;
+            .topic
+            .unwrap_or_default();
         let pending = pending_partitions(&topic, args.factor);
         if pending.is_empty() {
             return Ok(());
         }
         let running = admin.list_operations(false).await.unwrap_or_default();
         let own = running.iter().find(|operation| {
-            operation.kind == OperationKind::ReplicationFactor
-                && operation.topic_id == Some(topic.topic_id)
+            operation.kind() == OperationKind::ReplicationFactor
+                && operation.topic_id() == Some(topic.id())
         });
         if topic.replication_factor != args.factor {
             let (name, factor) = (&args.topic, topic.replication_factor);

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use timberline_client::{
-    CompactionStatus, ConfigEntry, ConfigSource, PartitionInfo, PartitionState, TopicDescription,
-    TopicInfo,
-};
+use timberline_client::v1::{CompactionStatus, DescribeTopicResponse, PartitionState};
+use timberline_client::{ConfigEntry, ConfigSource, PartitionInfo, TopicInfo};
+use timberline_json as json;
 
 use super::tier;
 use crate::output::{columns, key_values};
@@ -14,12 +13,12 @@ use crate::partition::brokers;
 use crate::values::{count, show_size};
 
 /// All partitions, with their state if the leader reported it.
-fn partitions_of(topic: &TopicDescription) -> Vec<(Option<&PartitionState>, &PartitionInfo)> {
+fn partitions_of(topic: &DescribeTopicResponse) -> Vec<(Option<&PartitionState>, &PartitionInfo)> {
     let state = |number| {
         let mut states = topic.partitions.iter();
         states.find(|state| state.partition == number)
     };
-    let infos = topic.topic.partitions.iter();
+    let infos = topic.topic().partitions.iter();
     infos.map(|info| (state(info.partition), info)).collect()
 }
 
@@ -74,51 +73,19 @@ fn replication_text(partitions: &[PartitionInfo]) -> String {
     }
 }
 
-pub(super) fn description_value(topic: &TopicDescription) -> Value {
-    let partitions: Vec<_> = partitions_of(topic)
+pub(super) fn description_value(topic: &DescribeTopicResponse) -> Value {
+    let partitions = partitions_of(topic)
         .into_iter()
-        .map(|(state, info)| {
-            let quarantined = |state: &PartitionState| -> Vec<Value> {
-                let ranges = state.quarantined.iter();
-                ranges
-                    .map(|range| json!({"from": range.from, "to": range.to}))
-                    .collect()
-            };
-            let mut value = json!({
-                "partition": info.partition,
-                "leader": info.leader_id,
-                "leader_epoch": state.map_or(info.leader_epoch, |state| state.leader_epoch),
-                "replicas": info.replicas,
-                "in_sync": info.in_sync,
-                "log_start_offset": state.map(|state| state.log_start_offset),
-                "high_watermark": state.map(|state| state.high_watermark),
-                "size_bytes": state.map(|state| state.size_bytes),
-                "segments": state.map(|state| state.segments),
-                "quarantined": state.map(quarantined),
-                "tier": state.and_then(|state| state.tier.as_ref()).map(tier::value),
-            });
-            if let Some(status) = state.and_then(|state| state.compaction) {
-                value["compaction"] = json!({
-                    "compacted_offset": status.compacted_offset,
-                    "dirty_bytes": status.dirty_bytes,
-                    "saved_bytes": status.saved_bytes,
-                    "pending": status.pending,
-                });
-            }
-            value
-        })
-        .collect();
-    json!({
-        "name": topic.topic.name,
-        "topic_id": topic.topic.topic_id.to_string(),
-        "replication_factor": topic.topic.replication_factor,
-        "internal": topic.topic.internal,
-        "partitions": partitions,
-        "config": config_value(&topic.config),
-    })
+        .map(|(state, info)| match state {
+            Some(state) => json::merged(json::of(info), json::of(state)),
+            None => json::merged(json::unknown::<PartitionState>(), json::of(info)),
+        });
+    let parts =
+        json!({"partitions": Value::from_iter(partitions), "config": json::list(&topic.config)});
+    json::merged(json::of(topic.topic()), parts)
 }
 
-pub(super) fn description_table(topic: &TopicDescription, wide: bool) -> String {
+pub(super) fn description_table(topic: &DescribeTopicResponse, wide: bool) -> String {
     let partitions = partitions_of(topic);
     let reported = || partitions.iter().filter_map(|(state, _)| *state);
     let size: i64 = reported().map(|state| state.size_bytes).sum();
@@ -131,10 +98,10 @@ pub(super) fn description_table(topic: &TopicDescription, wide: bool) -> String 
         missing => format!("{text} without {}", count(missing, "partition")),
     };
     let mut head = vec![
-        ("topic", topic.topic.name.clone()),
-        ("id", topic.topic.topic_id.to_string()),
-        ("replicas", replicas_text(&topic.topic)),
-        ("state", replication_text(&topic.topic.partitions)),
+        ("topic", topic.topic().name.clone()),
+        ("id", topic.topic().id().to_string()),
+        ("replicas", replicas_text(topic.topic())),
+        ("state", replication_text(&topic.topic().partitions)),
         ("offsets", sum(offsets.to_string())),
         ("size", sum(show_size(size))),
     ];
@@ -205,7 +172,7 @@ pub(super) fn description_table(topic: &TopicDescription, wide: bool) -> String 
     let set = topic
         .config
         .iter()
-        .filter(|entry| wide || entry.source == ConfigSource::Topic);
+        .filter(|entry| wide || entry.source() == ConfigSource::Topic);
     let set: Vec<_> = set.cloned().collect();
     if !set.is_empty() {
         text.push('\n');
@@ -229,29 +196,6 @@ fn compaction_text(partitions: &[CompactionStatus], size: i64) -> String {
     }
 }
 
-fn source_name(source: ConfigSource) -> &'static str {
-    match source {
-        ConfigSource::Default => "default",
-        ConfigSource::Broker => "broker",
-        ConfigSource::Topic => "topic",
-        ConfigSource::Cluster => "cluster",
-        _ => "unknown",
-    }
-}
-
-pub(crate) fn config_value(entries: &[ConfigEntry]) -> Value {
-    let entry = |entry: &ConfigEntry| {
-        json!({
-            "key": entry.key,
-            "value": entry.value,
-            "source": source_name(entry.source),
-            "default_value": entry.default_value,
-            "documentation": entry.documentation,
-        })
-    };
-    entries.iter().map(entry).collect()
-}
-
 pub(crate) fn config_table(entries: &[ConfigEntry], wide: bool) -> String {
     let mut headers = vec!["KEY", "VALUE", "SET BY"];
     if wide {
@@ -261,7 +205,7 @@ pub(crate) fn config_table(entries: &[ConfigEntry], wide: bool) -> String {
         let mut row = vec![
             entry.key.clone(),
             entry.value.clone(),
-            source_name(entry.source).to_owned(),
+            entry.source().as_str().to_owned(),
         ];
         if wide {
             row.extend([entry.default_value.clone(), entry.documentation.clone()]);

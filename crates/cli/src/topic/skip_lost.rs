@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use clap_complete::ArgValueCandidates;
 use serde_json::json;
-use timberline_client::{Admin, TierReport};
+use timberline_client::Admin;
+use timberline_client::v1::VerifyTierResponse;
 
 use crate::complete::topics;
 use crate::confirm::confirm_for;
@@ -62,11 +63,11 @@ async fn verify(
     topic: &str,
     partition: i32,
     deep: bool,
-) -> Result<TierReport, Failure> {
+) -> Result<VerifyTierResponse, Failure> {
     let began = Instant::now();
     loop {
         let report = admin.verify_tier(topic, partition, deep).await?;
-        let Some(damage) = report.damage.iter().find(|damage| damage.is_manifest) else {
+        let Some(damage) = report.damage.iter().find(|damage| damage.manifest) else {
             return Ok(report);
         };
         if began.elapsed() > REBUILD_WAIT {
@@ -86,7 +87,7 @@ pub(super) async fn run(args: SkipLostArgs) -> Result<(), Failure> {
     let described = admin.describe_topic(topic).await?;
     let mut partitions = args.partitions;
     if partitions.is_empty() {
-        let all = described.topic.partitions.iter();
+        let all = described.topic().partitions.iter();
         partitions = all.map(|info| info.partition).collect();
     }
     let mut lost = Vec::new();

@@ -1,21 +1,9 @@
 //! The tiered storage part of `timberline topic describe`.
 
-use serde_json::{Value, json};
-use timberline_client::{PartitionState, TierStatus};
+use timberline_client::v1::{PartitionState, TierStatus};
 
-use crate::output::columns;
+use crate::output::{columns, present};
 use crate::values::{count, show_size};
-
-pub(super) fn value(status: &TierStatus) -> Value {
-    json!({
-        "local_start_offset": status.local_start_offset,
-        "uploaded_offset": status.uploaded_offset,
-        "remote_bytes": status.remote_bytes,
-        "remote_segments": status.remote_segments,
-        "pending_bytes": status.pending_bytes,
-        "error": status.error,
-    })
-}
 
 /// The summary line.
 pub(super) fn summary(partitions: &[(i32, &TierStatus)]) -> String {
@@ -66,7 +54,7 @@ pub(super) fn table(partitions: &[(i32, &TierStatus)]) -> String {
     ];
     let mut text = format!("\n{}", columns(&headers, &headers, rows.collect()));
     for (partition, status) in partitions {
-        if let Some(error) = &status.error {
+        if let Some(error) = present(&status.error) {
             text += &format!("\nPartition {partition}: {error}\n");
         }
     }

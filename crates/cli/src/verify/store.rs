@@ -1,12 +1,13 @@
 //! `timberline verify store`.
 
 use clap::Args;
-use serde_json::{Value, json};
-use timberline_client::{Reason, STORE_LEVEL, StoreCheck, StoreReport};
+use timberline_client::v1::{StoreCheck, VerifyStoreResponse};
+use timberline_client::{Reason, STORE_LEVEL};
+use timberline_json as json;
 
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, key_values, print};
+use crate::output::{columns, key_values, present, print};
 use crate::values::count;
 
 /// Try every operation that tiered storage and backup need, from every broker (exit code 3 on a
@@ -23,7 +24,7 @@ pub(super) struct StoreArgs {
 
 pub(super) async fn run(args: StoreArgs) -> Result<(), Failure> {
     let report = args.common.admin().await?.verify_store().await?;
-    print(args.common.output, &value(&report), || table(&report))?;
+    print(args.common.output, &json::of(&report), || table(&report))?;
     match failures(&report).count() {
         0 => Ok(()),
         failed => Err(Failure::unhealthy(count(failed, "failed check"))
@@ -32,28 +33,22 @@ pub(super) async fn run(args: StoreArgs) -> Result<(), Failure> {
     }
 }
 
-fn failures(report: &StoreReport) -> impl Iterator<Item = (i32, &StoreCheck, &String)> {
+fn failures(report: &VerifyStoreResponse) -> impl Iterator<Item = (i32, &StoreCheck, String)> {
     report.brokers.iter().flat_map(|broker| {
         let checks = broker.checks.iter();
-        checks.filter_map(|check| Some((broker.broker_id, check, check.error.as_ref()?)))
+        checks.filter_map(|check| Some((broker.broker_id, check, present(&check.error)?)))
     })
 }
 
-fn value(report: &StoreReport) -> Value {
-    let brokers = report.brokers.iter().map(|broker| {
-        let checks = broker.checks.iter().map(
-            |check| json!({"name": check.name, "error": check.error, "permission": check.permission}),
-        );
-        json!({"broker": broker.broker_id, "url": broker.url, "checks": checks.collect::<Vec<_>>()})
-    });
-    json!({"store_id": report.store_id, "brokers": brokers.collect::<Vec<_>>()})
-}
-
-fn table(report: &StoreReport) -> String {
+fn table(report: &VerifyStoreResponse) -> String {
     let none = || format!("none; a store gets one at feature level {STORE_LEVEL}");
-    let head = key_values(&[("store ID", report.store_id.clone().unwrap_or_else(none))]);
+    let head = key_values(&[("store ID", present(&report.store_id).unwrap_or_else(none))]);
     let rows = report.brokers.iter().map(|broker| {
-        let passed = broker.checks.iter().filter(|at| at.error.is_none()).count();
+        let passed = broker
+            .checks
+            .iter()
+            .filter(|at| at.error.is_empty())
+            .count();
         vec![
             broker.broker_id.to_string(),
             broker.url.clone(),
@@ -66,7 +61,7 @@ fn table(report: &StoreReport) -> String {
     let mut text = format!("{head}\n{}", columns(&headers, &numbers, rows.collect()));
     for (broker, check, error) in failures(report) {
         text += &format!("\nBroker {broker}, {}: {error}\n", check.name);
-        if let Some(permission) = &check.permission {
+        if let Some(permission) = present(&check.permission) {
             text += &format!("  missing permission: {permission}\n");
         }
     }

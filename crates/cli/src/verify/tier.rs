@@ -3,7 +3,9 @@
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
-use timberline_client::{Error, Reason, TierReport};
+use timberline_client::v1::VerifyTierResponse;
+use timberline_client::{Error, Reason};
+use timberline_json as json;
 
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
@@ -35,7 +37,7 @@ pub(super) struct TierArgs {
 struct Checked {
     topic: String,
     partition: i32,
-    report: TierReport,
+    report: VerifyTierResponse,
 }
 
 pub(super) async fn run(args: TierArgs) -> Result<(), Failure> {
@@ -49,7 +51,11 @@ pub(super) async fn run(args: TierArgs) -> Result<(), Failure> {
     let mut partitions = Vec::new();
     for name in names {
         let described = admin.describe_topic(&name).await?;
-        let numbers = described.topic.partitions.iter().map(|info| info.partition);
+        let numbers = described
+            .topic()
+            .partitions
+            .iter()
+            .map(|info| info.partition);
         partitions.extend(numbers.map(|number| (name.clone(), number)));
     }
     let checks = stream::iter(partitions).map(async |(topic, partition)| {
@@ -61,7 +67,7 @@ pub(super) async fn run(args: TierArgs) -> Result<(), Failure> {
         })
     });
     let mut checked: Vec<_> = checks.buffered(CONCURRENCY).try_collect().await?;
-    checked.retain(|item| item.report != TierReport::default());
+    checked.retain(|item| item.report != VerifyTierResponse::default());
     print(args.common.output, &value(&checked), || table(&checked))?;
     match checked.iter().map(|item| item.report.damage.len()).sum() {
         0 => Ok(()),
@@ -73,23 +79,18 @@ pub(super) async fn run(args: TierArgs) -> Result<(), Failure> {
 
 fn value(checked: &[Checked]) -> Value {
     let partitions = checked.iter().map(|item| {
-        let damage = item.report.damage.iter();
-        let damage =
-            damage.map(|damage| json!({"from": damage.from, "to": damage.to, "what": damage.what}));
-        json!({
-            "topic": item.topic,
-            "partition": item.partition,
-            "segments": item.report.segments,
-            "bytes": item.report.bytes,
-            "damage": damage.collect::<Vec<_>>(),
-        })
+        json::merged(
+            json!({"topic": item.topic, "partition": item.partition}),
+            json::of(&item.report),
+        )
     });
     json!({"partitions": partitions.collect::<Vec<_>>()})
 }
 
 fn table(checked: &[Checked]) -> String {
-    let sum =
-        |field: fn(&TierReport) -> i64| checked.iter().map(|item| field(&item.report)).sum::<i64>();
+    let sum = |field: fn(&VerifyTierResponse) -> i64| {
+        checked.iter().map(|item| field(&item.report)).sum::<i64>()
+    };
     let rows = checked.iter().flat_map(|item| {
         item.report.damage.iter().map(|damage| {
             let offsets = format!("{}..{}", damage.from, damage.to);

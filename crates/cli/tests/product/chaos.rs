@@ -2,7 +2,6 @@
 //!
 //! `CHAOS_BYTES` sets the file size (default 48 MiB), and `CHAOS_SEED` selects the faults.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Read, Write};
 use std::path::Path;
@@ -13,7 +12,6 @@ use std::time::{Duration, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng};
 use rustix::process::Signal;
-use timberline_workload::drill::rebuild::{self, RebuildOptions, RebuildScenario};
 use timberline_workload::{Cluster, ClusterOptions};
 
 use crate::harness::{binary, finish_within, run, run_drill, signal, spawn, wait_for};
@@ -246,74 +244,4 @@ fn drill(args: &[&str]) -> serde_json::Value {
 fn cluster_grows_and_shrinks_without_affecting_clients() {
     let report = drill(&["resize", "-n", "1", "-p", "12", "-r", "300"]);
     assert_eq!(report["times"], 1, "{report}");
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_replica_is_built_anew_from_sealed_segments_of_a_trimmed_log() {
-    let load = ["--rate", "1MB", "--before", "200ms", "--size", "24MiB"];
-    let report = drill(&[&["rebuild", "--trimmed", "8MiB"], load.as_slice()].concat());
-    assert!(report["log_start"].as_i64().unwrap() > 0, "{report}");
-    assert!(report["bytes"].as_u64().unwrap() > 24 << 20, "{report}");
-    let fresh = ["rebuild", "--trimmed", "0", "--by", "new-broker"];
-    let report = drill(&[fresh.as_slice(), load.as_slice()].concat());
-    assert_eq!(report["log_start"], 0, "{report}");
-}
-
-/// Extracts the numeric `field` from every log line that contains `what`.
-fn numbers(log: &Path, what: &str, field: &str) -> Vec<u64> {
-    let log = std::fs::read_to_string(log).unwrap();
-    let lines = log.lines().filter(|line| line.contains(what));
-    let number = |line: &str| {
-        let (_, rest) = line.split_once(&format!(" {field}=")).unwrap();
-        rest.split(' ').next().unwrap().parse().unwrap()
-    };
-    lines.map(number).collect()
-}
-
-#[test]
-#[ignore = "slow"]
-fn records_written_during_a_segment_transfer_are_transferred_once() {
-    let dir = tempfile::tempdir().unwrap();
-    let options = RebuildOptions {
-        cluster: ClusterOptions {
-            // Slow the transfer so that the backlog written during it exceeds the threshold for
-            // entry-by-entry replication.
-            flags: ["--set", "cluster.transfer_rate=16MiB"]
-                .map(String::from)
-                .into(),
-            ..ClusterOptions::new(env!("CARGO_BIN_EXE_timberline"), dir.path(), 3)
-        },
-        scenario: RebuildScenario::LostDisk,
-        size: 48 * MIB,
-        trimmed: 8 * MIB,
-        rate: 8e6,
-        record_size: 8 << 10,
-        before: Duration::ZERO,
-    };
-    let mut rebuilt = 0;
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let ran = runtime.block_on(rebuild::run(
-        &options,
-        Box::new(|event| {
-            if let rebuild::RebuildEvent::Started { broker, .. } = event {
-                rebuilt = broker;
-            }
-        }),
-    ));
-    let report = ran.unwrap();
-    assert!(report.is_clean(), "{report:?}");
-    let log = |broker: i32| dir.path().join(format!("broker-{broker}/log"));
-    let offered = |field: &str| -> Vec<u64> {
-        let offers = (1..=3).flat_map(|id| numbers(&log(id), "a snapshot is offered", field));
-        offers.collect()
-    };
-    let (offers, terms) = (offered("index"), offered("term"));
-    let taken = numbers(&log(rebuilt), "snapshot received", "index");
-    let seen = format!("offered {offers:?} in terms {terms:?}, taken {taken:?}");
-    // Each leader causes at most one transfer. It may repeat an offer that has expired.
-    let leaders = BTreeSet::from_iter(&terms).len();
-    let failed = numbers(&log(rebuilt), "snapshot transfer failed", "index");
-    assert!(taken.len() + failed.len() <= leaders, "{seen}, {failed:?}");
-    assert!(taken.iter().max() > offers.iter().min(), "{seen}");
 }

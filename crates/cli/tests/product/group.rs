@@ -1,4 +1,4 @@
-//! Tests the consumer group commands and drills.
+//! Tests the consumer group commands.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -7,7 +7,7 @@ use std::process::{Child, Stdio};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::{Broker, finish, run_drill, signal, wait_for};
+use crate::harness::{Broker, finish, signal, wait_for};
 
 /// A broker with a topic of three partitions, ten records in each.
 fn filled() -> Broker {
@@ -271,36 +271,6 @@ fn a_group_is_reset_and_deleted() {
     group(&["describe", "g"]).fails(1, &["UNKNOWN_GROUP", "group list"]);
     group(&["delete", "g", "--yes"]).fails(1, &["UNKNOWN_GROUP"]);
     assert_eq!(group(&["list", "-o", "jsonl"]).ok().out, "");
-}
-
-#[test]
-#[ignore = "slow"]
-fn drills_of_groups_lose_nothing() {
-    let load = ["-n", "1", "-r", "300", "-p", "6", "-c", "3", "-o", "json"];
-    let drill = |kind: &str| {
-        let ran = run_drill([["drill", kind].as_slice(), &load].concat());
-        assert_eq!(ran.code, 0, "{kind}: {}{}", ran.out, ran.err);
-        let report = ran.json();
-        for nothing in ["lost", "errors"] {
-            assert_eq!(report[nothing], 0, "{kind}: {report}");
-        }
-        assert_eq!(report["times"], 1, "{report}");
-        assert!(report["read"].as_u64().unwrap() > 100, "{report}");
-        report
-    };
-    let join = drill("group-join");
-    assert_eq!(join["unmoved_partitions"], 2);
-    assert!(join["last_join_to_all_consumed_ms"]["max"].is_f64());
-    let kill = drill("group-kill");
-    let takeover_ms = |what: &str| kill["takeover_ms"][what]["max"].as_f64().unwrap();
-    assert!(
-        takeover_ms("leave") > 0.0 && takeover_ms("kill") > takeover_ms("leave"),
-        "{kill}"
-    );
-    let coordinator = drill("coordinator-kill");
-    assert_eq!(coordinator["moved_back"], 0);
-    assert_eq!(coordinator["lost_commits"], 0);
-    assert!(coordinator["commits"].as_u64().unwrap() > 0);
 }
 
 #[test]

@@ -31,6 +31,7 @@ mod harness;
 mod health;
 mod interrupts;
 mod journal;
+mod json_fields;
 mod kafka_scripts;
 mod kill;
 mod leaderless;

@@ -1,70 +1,36 @@
-//! [`Admin`] methods for inspecting consumer groups and managing their offsets.
+//! [`Admin`] methods for consumer groups. Any broker forwards these requests to the coordinator.
 
 pub(crate) mod types;
 
+use std::time::Duration;
+
 use futures::future::BoxFuture;
-use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
-use crate::admin::Admin;
-use crate::admin::groups::types::{
-    CommittedOffset, Coordinator, GroupDescription, GroupList, GroupRepair, GroupSummary,
-    OffsetOutcome, ResetOutcome, ResetTarget, ResetTo, TopicSelection,
-};
-use crate::connection::Connection;
+use crate::admin::groups::types::{GroupDescription, ResetTarget, ResetTo, TopicSelection};
+use crate::admin::{Admin, millis};
 use crate::error::{Result, check_result_count};
 use crate::group::OffsetCommit;
-use crate::ids::{TopicId, by_name};
+use crate::ids::by_name;
 
-/// Consumer groups. Any broker accepts these requests and forwards them to the coordinator.
 impl Admin {
     /// Lists the groups whose IDs start with `prefix`, which may be empty.
-    ///
-    /// # Errors
-    /// The request fails or times out.
-    pub fn list_groups<'a>(&'a self, prefix: &'a str) -> BoxFuture<'a, Result<GroupList>> {
-        Box::pin(async move {
-            let request = v1::ListGroupsRequest {
-                prefix: prefix.to_owned(),
-            };
-            let response = self
-                .client
-                .call("ListGroups", |connection| {
-                    let request = request.clone();
-                    async move { connection.group().list_groups(request).await }
-                })
-                .await?;
-            let groups = response.groups.into_iter().map(GroupSummary::from);
-            let errors = response.errors.iter().map(ApiError::from_item);
-            Ok(GroupList {
-                groups: groups.collect(),
-                errors: errors.collect(),
-            })
-        })
+    pub async fn list_groups(&self, prefix: &str) -> Result<v1::ListGroupsResponse> {
+        let request = v1::ListGroupsRequest {
+            prefix: prefix.to_owned(),
+        };
+        self.call(request).await
     }
 
     /// Finds a group's coordinator.
     ///
     /// # Errors
     /// `NO_COORDINATOR` while no coordinator is available.
-    pub fn find_coordinator<'a>(&'a self, group: &'a str) -> BoxFuture<'a, Result<Coordinator>> {
-        Box::pin(async move {
-            let request = v1::FindCoordinatorRequest {
-                group_id: group.to_owned(),
-            };
-            let response = self
-                .client
-                .call("FindCoordinator", |connection| {
-                    let request = request.clone();
-                    async move { connection.group().find_coordinator(request).await }
-                })
-                .await?;
-            Ok(Coordinator {
-                broker_id: response.broker_id,
-                address: response.address,
-                epoch: response.coordinator_epoch,
-            })
-        })
+    pub async fn find_coordinator(&self, group: &str) -> Result<v1::FindCoordinatorResponse> {
+        let request = v1::FindCoordinatorRequest {
+            group_id: group.to_owned(),
+        };
+        self.call(request).await
     }
 
     /// Describes a group's members, assignments and committed offsets. With `with_lag`, also
@@ -77,17 +43,28 @@ impl Admin {
         group: &'a str,
         with_lag: bool,
     ) -> BoxFuture<'a, Result<GroupDescription>> {
-        Box::pin(async move {
-            let request = v1::DescribeGroupRequest {
-                group_id: group.to_owned(),
-                no_lag: !with_lag,
-            };
-            let send = |connection: Connection| {
-                let request = request.clone();
-                async move { connection.group().describe_group(request).await }
-            };
-            Ok(self.client.call("DescribeGroup", send).await?.into())
-        })
+        let request = v1::DescribeGroupRequest {
+            group_id: group.to_owned(),
+            no_lag: !with_lag,
+        };
+        Box::pin(async move { Ok(self.call(request).await?.into()) })
+    }
+
+    /// Diagnoses why a group lags. `max_delay` is how long a record may remain uncommitted before
+    /// its partition counts as lagging; the default is 12 s.
+    ///
+    /// # Errors
+    /// `UNKNOWN_GROUP`, `PERMISSION_DENIED`, `NO_COORDINATOR`.
+    pub async fn explain_group(
+        &self,
+        group: &str,
+        max_delay: Option<Duration>,
+    ) -> Result<v1::ExplainGroupResponse> {
+        let request = v1::ExplainGroupRequest {
+            group_id: group.to_owned(),
+            max_delay_ms: max_delay.map_or(0, |delay| millis(delay).max(1)),
+        };
+        self.call(request).await
     }
 
     /// Returns a group's committed offsets, for all topics if `topics` is empty. Later calls never
@@ -95,12 +72,12 @@ impl Admin {
     ///
     /// # Errors
     /// `UNKNOWN_GROUP`, `UNKNOWN_TOPIC`.
-    pub fn group_offsets<'a>(
-        &'a self,
-        group: &'a str,
-        topics: &'a [TopicSelection],
-    ) -> BoxFuture<'a, Result<Vec<CommittedOffset>>> {
-        self.fetch_group_offsets(group, topics, false)
+    pub async fn group_offsets(
+        &self,
+        group: &str,
+        topics: &[TopicSelection],
+    ) -> Result<Vec<v1::CommittedOffset>> {
+        self.fetch_group_offsets(group, topics, false).await
     }
 
     /// Like [`group_offsets`](Self::group_offsets), but succeeds only when no open transaction has
@@ -109,39 +86,30 @@ impl Admin {
     /// # Errors
     /// `CONCURRENT_TRANSACTIONS` while such a transaction is open; `UNKNOWN_GROUP`,
     /// `UNKNOWN_TOPIC`.
-    pub fn stable_group_offsets<'a>(
-        &'a self,
-        group: &'a str,
-        topics: &'a [TopicSelection],
-    ) -> BoxFuture<'a, Result<Vec<CommittedOffset>>> {
-        self.fetch_group_offsets(group, topics, true)
+    pub async fn stable_group_offsets(
+        &self,
+        group: &str,
+        topics: &[TopicSelection],
+    ) -> Result<Vec<v1::CommittedOffset>> {
+        self.fetch_group_offsets(group, topics, true).await
     }
 
-    fn fetch_group_offsets<'a>(
-        &'a self,
-        group: &'a str,
-        topics: &'a [TopicSelection],
+    async fn fetch_group_offsets(
+        &self,
+        group: &str,
+        topics: &[TopicSelection],
         stable: bool,
-    ) -> BoxFuture<'a, Result<Vec<CommittedOffset>>> {
-        Box::pin(async move {
-            let request = v1::FetchOffsetsRequest {
-                settled: stable,
-                group_id: group.to_owned(),
-                topics: topics.iter().map(selection).collect(),
-            };
-            let response = self
-                .client
-                .call("FetchOffsets", |connection| {
-                    let request = request.clone();
-                    async move { connection.group().fetch_offsets(request).await }
-                })
-                .await?;
-            let offset = |entry: v1::CommittedOffset| match &entry.error {
-                Some(error) => Err(ApiError::from_item(error).into()),
-                None => Ok(entry.into()),
-            };
-            response.offsets.into_iter().map(offset).collect()
-        })
+    ) -> Result<Vec<v1::CommittedOffset>> {
+        let request = v1::FetchOffsetsRequest {
+            settled: stable,
+            group_id: group.to_owned(),
+            topics: topics.iter().map(selection).collect(),
+        };
+        let offsets = self.call(request).await?.offsets;
+        match offsets.iter().find_map(|entry| entry.error.clone()) {
+            Some(error) => Err(error.into()),
+            None => Ok(offsets),
+        }
     }
 
     /// Commits offsets for an empty group, for example for a consumer with manual assignment.
@@ -149,42 +117,29 @@ impl Admin {
     ///
     /// # Errors
     /// `GROUP_NOT_EMPTY`.
-    pub fn commit_group_offsets<'a>(
-        &'a self,
-        group: &'a str,
-        offsets: &'a [OffsetCommit],
-    ) -> BoxFuture<'a, Result<Vec<OffsetOutcome>>> {
-        Box::pin(async move {
-            let item = |entry: &OffsetCommit| v1::CommitItem {
-                topic: Some(by_name(&entry.topic)),
-                partition: entry.partition,
-                offset: entry.offset,
-                leader_epoch: None,
-                metadata: entry.metadata.clone(),
-                rewind: entry.rewind,
-                anywhere: false,
-            };
-            let request = v1::CommitRequest {
-                group_id: group.to_owned(),
-                member_id: None,
-                member_epoch: None,
-                items: offsets.iter().map(item).collect(),
-            };
-            let response = self
-                .client
-                .call("Commit", |connection| {
-                    let request = request.clone();
-                    async move { connection.group().commit(request).await }
-                })
-                .await?;
-            check_result_count(response.results.len(), offsets.len())?;
-            let outcome = |entry: v1::CommitResult| OffsetOutcome {
-                topic_id: TopicId::from_wire(&entry.topic_id).unwrap_or_default(),
-                partition: entry.partition,
-                error: entry.error.as_ref().map(ApiError::from_item),
-            };
-            Ok(response.results.into_iter().map(outcome).collect())
-        })
+    pub async fn commit_group_offsets(
+        &self,
+        group: &str,
+        offsets: &[OffsetCommit],
+    ) -> Result<Vec<v1::CommitResult>> {
+        let item = |entry: &OffsetCommit| v1::CommitItem {
+            topic: Some(by_name(&entry.topic)),
+            partition: entry.partition,
+            offset: entry.offset,
+            leader_epoch: None,
+            metadata: entry.metadata.clone(),
+            rewind: entry.rewind,
+            anywhere: false,
+        };
+        let request = v1::CommitRequest {
+            group_id: group.to_owned(),
+            member_id: None,
+            member_epoch: None,
+            items: offsets.iter().map(item).collect(),
+        };
+        let results = self.call(request).await?.results;
+        check_result_count(results.len(), offsets.len())?;
+        Ok(results)
     }
 
     /// Resets the offsets of a group without members. With `validate_only`, only reports the new
@@ -192,48 +147,29 @@ impl Admin {
     ///
     /// # Errors
     /// `GROUP_NOT_EMPTY`, `UNKNOWN_TOPIC`.
-    pub fn reset_group_offsets<'a>(
-        &'a self,
-        group: &'a str,
-        targets: &'a [ResetTarget],
+    pub async fn reset_group_offsets(
+        &self,
+        group: &str,
+        targets: &[ResetTarget],
         validate_only: bool,
-    ) -> BoxFuture<'a, Result<Vec<ResetOutcome>>> {
-        Box::pin(async move {
-            let request = v1::ResetOffsetsRequest {
-                group_id: group.to_owned(),
-                items: targets.iter().map(reset_item).collect(),
-                validate_only,
-            };
-            let response = self
-                .client
-                .call("ResetOffsets", |connection| {
-                    let request = request.clone();
-                    async move { connection.group().reset_offsets(request).await }
-                })
-                .await?;
-            Ok(response
-                .results
-                .into_iter()
-                .map(ResetOutcome::from)
-                .collect())
-        })
+    ) -> Result<Vec<v1::ResetOffsetsResult>> {
+        let request = v1::ResetOffsetsRequest {
+            group_id: group.to_owned(),
+            items: targets.iter().map(reset_item).collect(),
+            validate_only,
+        };
+        Ok(self.call(request).await?.results)
     }
 
     /// Deletes an empty group and its offsets.
     ///
     /// # Errors
     /// `GROUP_NOT_EMPTY`, `UNKNOWN_GROUP`.
-    pub fn delete_group<'a>(&'a self, group: &'a str) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let request = v1::DeleteGroupRequest {
-                group_id: group.to_owned(),
-            };
-            let send = |connection: Connection| {
-                let request = request.clone();
-                async move { connection.group().delete_group(request).await }
-            };
-            self.client.call("DeleteGroup", send).await.map(|_| ())
-        })
+    pub async fn delete_group(&self, group: &str) -> Result<()> {
+        let request = v1::DeleteGroupRequest {
+            group_id: group.to_owned(),
+        };
+        self.call(request).await.map(drop)
     }
 
     /// Restores a damaged group from its readable state. Committed offsets are kept and members
@@ -241,26 +177,16 @@ impl Admin {
     ///
     /// # Errors
     /// `UNKNOWN_GROUP`.
-    pub fn repair_group<'a>(
-        &'a self,
-        group: &'a str,
+    pub async fn repair_group(
+        &self,
+        group: &str,
         validate_only: bool,
-    ) -> BoxFuture<'a, Result<GroupRepair>> {
-        Box::pin(async move {
-            let request = v1::RepairGroupRequest {
-                group_id: group.to_owned(),
-                validate_only,
-            };
-            let send = |connection: Connection| {
-                let request = request.clone();
-                async move { connection.group().repair_group(request).await }
-            };
-            let repair = self.client.call("RepairGroup", send).await?;
-            Ok(GroupRepair {
-                unread_records: repair.unread_records,
-                offsets: repair.offsets,
-            })
-        })
+    ) -> Result<v1::RepairGroupResponse> {
+        let request = v1::RepairGroupRequest {
+            group_id: group.to_owned(),
+            validate_only,
+        };
+        self.call(request).await
     }
 
     /// Deletes committed offsets of topics that no member subscribes to. Returns one outcome per
@@ -268,30 +194,16 @@ impl Admin {
     ///
     /// # Errors
     /// `UNKNOWN_GROUP`, `UNKNOWN_TOPIC`.
-    pub fn delete_group_offsets<'a>(
-        &'a self,
-        group: &'a str,
-        topics: &'a [TopicSelection],
-    ) -> BoxFuture<'a, Result<Vec<OffsetOutcome>>> {
-        Box::pin(async move {
-            let request = v1::DeleteOffsetsRequest {
-                group_id: group.to_owned(),
-                topics: topics.iter().map(selection).collect(),
-            };
-            let response = self
-                .client
-                .call("DeleteOffsets", |connection| {
-                    let request = request.clone();
-                    async move { connection.group().delete_offsets(request).await }
-                })
-                .await?;
-            let outcome = |entry: v1::DeleteOffsetsResult| OffsetOutcome {
-                topic_id: TopicId::from_wire(&entry.topic_id).unwrap_or_default(),
-                partition: entry.partition,
-                error: entry.error.as_ref().map(ApiError::from_item),
-            };
-            Ok(response.results.into_iter().map(outcome).collect())
-        })
+    pub async fn delete_group_offsets(
+        &self,
+        group: &str,
+        topics: &[TopicSelection],
+    ) -> Result<Vec<v1::DeleteOffsetsResult>> {
+        let request = v1::DeleteOffsetsRequest {
+            group_id: group.to_owned(),
+            topics: topics.iter().map(selection).collect(),
+        };
+        Ok(self.call(request).await?.results)
     }
 }
 

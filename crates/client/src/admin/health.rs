@@ -7,44 +7,39 @@ pub use timberline_proto::health::Problem as HealthProblem;
 pub use timberline_proto::health::{CopyProgress, RepairOutlook};
 use timberline_proto::health::{problems, repair_outlook};
 use timberline_proto::v1;
-use tonic::{Response, Status};
 
 use crate::admin::Admin;
-use crate::connection::Connection;
 use crate::error::{Error, Result};
-use crate::types::{BrokerStatus, ClusterStatus};
 
 /// The cluster's state and the problems that its brokers report.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct ClusterHealth {
     /// The status as returned by [`Admin::cluster_info`].
-    pub status: ClusterStatus,
+    pub status: v1::ClusterInfoResponse,
     /// The broker that provided this view of the cluster.
     pub answered_by: Option<i32>,
     /// Live brokers that did not respond to this client at their advertised addresses, by ID.
     pub silent: BTreeMap<i32, Error>,
     /// What makes the cluster unhealthy, most severe first.
     pub problems: Vec<HealthProblem>,
-    /// The responses from which the problems are derived.
-    view: v1::ClusterInfoResponse,
 }
 
 impl ClusterHealth {
     /// Whether there is room to repair the loss of any one broker.
     pub fn repair_outlook(&self) -> RepairOutlook {
-        repair_outlook(&self.view)
+        repair_outlook(&self.status)
     }
 
     /// The progress of all moves and repairs, if any is known to be running.
     pub fn copy_progress(&self) -> Option<CopyProgress> {
-        self.view.copy_progress.map(Into::into)
+        self.status.copy_progress.map(Into::into)
     }
 
     fn live_brokers(&self) -> BTreeSet<i32> {
         let live = self
             .status
-            .cluster
+            .cluster()
             .brokers
             .iter()
             .filter(|broker| broker.live);
@@ -53,17 +48,12 @@ impl ClusterHealth {
 
     fn has_state_of(&self, id: i32) -> bool {
         let mut states = self.status.brokers.iter();
-        states.any(|state| state.broker.broker_id == id)
-    }
-
-    fn add(&mut self, state: v1::BrokerStatus) {
-        self.view.brokers.push(state.clone());
-        self.status.brokers.push(BrokerStatus::from(state));
+        states.any(|state| id_of(state) == id)
     }
 }
 
 fn id_of(state: &v1::BrokerStatus) -> i32 {
-    state.broker.as_ref().map_or(0, |broker| broker.broker_id)
+    state.broker().broker_id
 }
 
 impl ClusterHealth {
@@ -73,7 +63,7 @@ impl ClusterHealth {
         id: i32,
         response: v1::ClusterInfoResponse,
     ) -> Result<v1::ClusterInfoResponse> {
-        let cluster = &self.status.cluster;
+        let cluster = self.status.cluster();
         let other = response.cluster.as_ref().map(|at| &at.cluster_id);
         let is_foreign = |other: &&String| {
             !other.is_empty() && !cluster.cluster_id.is_empty() && **other != cluster.cluster_id
@@ -98,7 +88,7 @@ impl Admin {
     ///
     /// # Errors
     /// The request fails or times out.
-    pub fn cluster_info(&self) -> BoxFuture<'_, Result<ClusterStatus>> {
+    pub fn cluster_info(&self) -> BoxFuture<'_, Result<v1::ClusterInfoResponse>> {
         Box::pin(async move {
             let mut health = self.fetch_cluster_view().await?;
             let mut others = health.live_brokers();
@@ -118,27 +108,19 @@ impl Admin {
             let mut health = self.fetch_cluster_view().await?;
             self.fetch_broker_states(health.live_brokers(), &mut health)
                 .await?;
-            health.view.brokers.sort_by_key(id_of);
-            health.problems = problems(&health.view);
+            health.problems = problems(&health.status);
             Ok(health)
         })
     }
 
     /// Fetches one broker's view of the cluster, together with that broker's own state.
     async fn fetch_cluster_view(&self) -> Result<ClusterHealth> {
-        let mut response = self
-            .client
-            .call("ClusterInfo", request_cluster_info)
-            .await?;
-        let states = std::mem::take(&mut response.brokers);
-        let mut health = ClusterHealth {
-            view: response.clone(),
-            status: ClusterStatus::from(response),
-            answered_by: states.first().map(id_of),
+        let status = self.call(v1::ClusterInfoRequest {}).await?;
+        Ok(ClusterHealth {
+            answered_by: status.brokers.first().map(id_of),
+            status,
             ..ClusterHealth::default()
-        };
-        states.into_iter().for_each(|state| health.add(state));
-        Ok(health)
+        })
     }
 
     async fn fetch_broker_states(
@@ -146,7 +128,7 @@ impl Admin {
         brokers: BTreeSet<i32>,
         health: &mut ClusterHealth,
     ) -> Result<()> {
-        for (id, response) in self.call_each(brokers, request_cluster_info).await? {
+        for (id, response) in self.call_each(brokers, v1::ClusterInfoRequest {}).await? {
             match response.and_then(|response| health.check_identity(id, response)) {
                 Ok(_) if health.has_state_of(id) => {}
                 Ok(response) => {
@@ -154,20 +136,13 @@ impl Admin {
                         .brokers
                         .into_iter()
                         .filter(|broker| id_of(broker) == id);
-                    own.for_each(|state| health.add(state));
+                    health.status.brokers.extend(own);
                 }
                 Err(error) => drop(health.silent.insert(id, error)),
             }
         }
         let states = &mut health.status.brokers;
-        states.sort_by_key(|state| state.broker.broker_id);
+        states.sort_by_key(id_of);
         Ok(())
     }
-}
-
-async fn request_cluster_info(
-    connection: Connection,
-) -> Result<Response<v1::ClusterInfoResponse>, Status> {
-    let request = v1::ClusterInfoRequest {};
-    connection.admin().cluster_info(request).await
 }

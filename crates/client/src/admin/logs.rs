@@ -32,14 +32,12 @@ impl Admin {
             let options = self.client.options();
             let deadline = Instant::now() + options.request_timeout;
             let mut backoff = Backoff::new(options.retry_backoff, options.retry_backoff_max);
-            let send = |connection: Connection| async move {
-                let request = v1::AppendCopyRequest {
-                    topic: Some(by_name(topic)),
-                    partition,
-                    batches: batches.to_vec(),
-                };
-                connection.copy().append_copy(request).await
+            let request = v1::AppendCopyRequest {
+                topic: Some(by_name(topic)),
+                partition,
+                batches: batches.to_vec(),
             };
+            let send = |connection: Connection| connection.send(request.clone());
             let mut view = self.client.topic_with_partition(topic, partition).await?;
             loop {
                 let response = match view.leaders.get(partition as usize).cloned().flatten() {

@@ -1,15 +1,12 @@
 //! [`Admin`] methods that preview the change of a topic, and set up a queue.
 
-use futures::future::BoxFuture;
-use timberline_proto::v1;
+use timberline_proto::v1::{self, ConfigChange, ConfigEntry, TopicPreview};
 
 use super::groups::reset_item;
 use super::groups::types::{ResetTarget, ResetTo};
 use super::{Admin, request_id};
-use crate::connection::Connection;
 use crate::error::Result;
 use crate::ids::by_name;
-use crate::types::{ConfigChange, ConfigEntry};
 
 /// A change for [`Admin::preview_topic_change`].
 #[derive(Clone, Copy, Debug)]
@@ -21,31 +18,6 @@ pub enum TopicChange<'a> {
     AddPartitions,
     /// [`Admin::delete_topic`], with the other topics that are deleted too.
     Delete(&'a [String]),
-}
-
-/// The effects of a [`TopicChange`].
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct TopicPreview {
-    /// Consequences that may not be intended.
-    pub warnings: Vec<String>,
-    /// The configuration after [`TopicChange::Configure`].
-    pub config: Vec<ConfigEntry>,
-    /// Whether the change can delete existing records, or strand the old values of keys.
-    pub is_destructive: bool,
-    precondition: String,
-}
-
-impl From<v1::TopicPreview> for TopicPreview {
-    fn from(wire: v1::TopicPreview) -> TopicPreview {
-        TopicPreview {
-            // A broker of 0.1.5 only warns.
-            is_destructive: wire.is_destructive.unwrap_or(!wire.warnings.is_empty()),
-            warnings: wire.warnings.into_iter().map(warning).collect(),
-            config: wire.entries.into_iter().map(Into::into).collect(),
-            precondition: wire.precondition,
-        }
-    }
 }
 
 /// The settings for [`Admin::configure_queue`] and [`Admin::create_queue`].
@@ -72,62 +44,11 @@ pub struct NewQueue {
     pub settings: QueueSettings,
 }
 
-/// The result of creating or configuring a queue.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct QueueSetup {
-    /// Whether the queue did not exist before the call.
-    pub was_missing: bool,
-    /// The topics that [`Admin::create_queue`] has used.
-    pub topics: Vec<String>,
-    /// The topics that did not exist.
-    pub created_topics: Vec<String>,
-    /// Empty if the caller may not describe the settings.
-    pub settings: Vec<ConfigEntry>,
-    /// Consequences that may not be intended.
-    pub warnings: Vec<String>,
-}
-
-macro_rules! call {
-    ($client:expr, $name:literal $service:ident $method:ident, $request:expr) => {
-        $client.call($name, |connection: Connection| {
-            let request = $request.clone();
-            async move { connection.$service().$method(request).await }
-        })
-    };
-}
-
-fn changes(changes: &[ConfigChange]) -> Vec<v1::ConfigChange> {
-    changes
-        .iter()
-        .cloned()
-        .map(|ConfigChange { key, value }| v1::ConfigChange { key, value })
-        .collect()
-}
-
-fn warning(v1::Warning { message, advice }: v1::Warning) -> String {
-    if advice.is_empty() {
-        message
-    } else {
-        format!("{message}; {advice}")
-    }
-}
-
 fn configuration(group: &str, settings: QueueSettings) -> v1::ConfigureQueueRequest {
     v1::ConfigureQueueRequest {
         group_id: group.to_owned(),
-        changes: changes(&settings.changes),
+        changes: settings.changes,
         dead_letter_topic: settings.dead_letter_topic,
-    }
-}
-
-fn setup(wire: v1::QueueSetup) -> QueueSetup {
-    QueueSetup {
-        was_missing: wire.was_missing,
-        topics: wire.topics,
-        created_topics: wire.created_topics,
-        settings: wire.settings.into_iter().map(Into::into).collect(),
-        warnings: wire.warnings.into_iter().map(warning).collect(),
     }
 }
 
@@ -136,102 +57,76 @@ impl Admin {
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`, `INVALID_CONFIG`, `PERMISSION_DENIED`.
-    pub fn preview_topic_change(
+    pub async fn preview_topic_change(
         &self,
         topic: &str,
         change: TopicChange<'_>,
-    ) -> BoxFuture<'_, Result<TopicPreview>> {
+    ) -> Result<TopicPreview> {
         let mut request = v1::PreviewTopicChangeRequest {
             topic: topic.to_owned(),
             ..Default::default()
         };
         match change {
-            TopicChange::Configure(list) => request.changes = changes(list),
+            TopicChange::Configure(list) => request.changes = list.to_vec(),
             TopicChange::AddPartitions => request.add_partitions = true,
             TopicChange::Delete(others) => {
                 request.deleted_topics = [&[topic.to_owned()], others].concat()
             }
         }
-        Box::pin(async move {
-            let wire = call!(self.client, "PreviewTopicChange" admin preview_topic_change, request)
-                .await?;
-            Ok(wire.into())
-        })
+        self.call(request).await
     }
 
     /// The values that apply to the topics that do not set a key.
-    ///
-    /// # Errors
-    /// No broker responds, or it denies the request.
-    pub fn topic_defaults(&self) -> BoxFuture<'_, Result<Vec<ConfigEntry>>> {
-        Box::pin(async move {
-            let request = v1::DescribeTopicDefaultsRequest {};
-            let wire =
-                call!(self.client, "DescribeTopicDefaults" admin describe_topic_defaults, request)
-                    .await?;
-            Ok(wire.entries.into_iter().map(Into::into).collect())
-        })
+    pub async fn topic_defaults(&self) -> Result<Vec<ConfigEntry>> {
+        Ok(self
+            .call(v1::DescribeTopicDefaultsRequest {})
+            .await?
+            .entries)
     }
 
     /// Changes the defaults for topics, and returns them.
     ///
     /// # Errors
     /// `INVALID_CONFIG`, or `NOT_SUPPORTED` below feature level 22.
-    pub fn alter_topic_defaults(
-        &self,
-        list: &[ConfigChange],
-    ) -> BoxFuture<'_, Result<Vec<ConfigEntry>>> {
-        let altered = self.change_defaults(list, false);
-        Box::pin(async move { Ok(altered.await?.config) })
+    pub async fn alter_topic_defaults(&self, list: &[ConfigChange]) -> Result<Vec<ConfigEntry>> {
+        Ok(self.change_defaults(list, false).await?.entries)
     }
 
     /// Describes the effects of [`Admin::alter_topic_defaults`], and changes nothing.
     ///
     /// # Errors
     /// Those of that method.
-    pub fn preview_topic_defaults(
-        &self,
-        list: &[ConfigChange],
-    ) -> BoxFuture<'_, Result<TopicPreview>> {
-        self.change_defaults(list, true)
+    pub async fn preview_topic_defaults(&self, list: &[ConfigChange]) -> Result<TopicPreview> {
+        self.change_defaults(list, true).await
     }
 
-    fn change_defaults(
+    async fn change_defaults(
         &self,
         list: &[ConfigChange],
         validate_only: bool,
-    ) -> BoxFuture<'_, Result<TopicPreview>> {
+    ) -> Result<TopicPreview> {
         let request = v1::AlterTopicDefaultsRequest {
             request_id: request_id(),
-            changes: changes(list),
+            changes: list.to_vec(),
             validate_only,
         };
-        Box::pin(async move {
-            let wire = call!(self.client, "AlterTopicDefaults" admin alter_topic_defaults, request);
-            Ok(wire.await?.into())
-        })
+        self.call(request).await
     }
 
     /// Deletes a topic, unless it was changed or created again after its preview.
     ///
     /// # Errors
     /// `INVALID_ARGUMENT` if the preview is out of date, or those of [`Admin::delete_topic`].
-    pub fn delete_previewed_topic<'a>(
-        &'a self,
-        topic: &'a str,
-        preview: &TopicPreview,
-    ) -> BoxFuture<'a, Result<()>> {
+    pub async fn delete_previewed_topic(&self, topic: &str, preview: &TopicPreview) -> Result<()> {
         let request = v1::DeleteTopicRequest {
             request_id: request_id(),
             topic: Some(by_name(topic)),
             validate_only: false,
             precondition: preview.precondition.clone(),
         };
-        Box::pin(async move {
-            call!(self.client, "DeleteTopic" admin delete_topic, request).await?;
-            self.client.evict_topic(topic);
-            Ok(())
-        })
+        self.call(request).await?;
+        self.client.evict_topic(topic);
+        Ok(())
     }
 
     /// Creates a queue and its missing topics. Repeating the call changes the given settings, and keeps
@@ -239,7 +134,7 @@ impl Admin {
     ///
     /// # Errors
     /// `INVALID_ARGUMENT`, `INVALID_CONFIG`, `WRONG_GROUP_TYPE`, or those of creating a topic.
-    pub fn create_queue(&self, group: &str, queue: NewQueue) -> BoxFuture<'_, Result<QueueSetup>> {
+    pub async fn create_queue(&self, group: &str, queue: NewQueue) -> Result<v1::QueueSetup> {
         let start = queue.start.map(|to| {
             reset_item(&ResetTarget {
                 topic: String::new(),
@@ -253,27 +148,18 @@ impl Admin {
             start,
             delays: queue.delays,
         };
-        Box::pin(async move {
-            Ok(setup(
-                call!(self.client, "CreateQueue" queue create_queue, request).await?,
-            ))
-        })
+        self.call(request).await
     }
 
     /// Like [`Admin::alter_queue_config`], but also creates the dead-letter topic, and returns warnings.
     ///
     /// # Errors
     /// Those of that method, and of creating a topic.
-    pub fn configure_queue(
+    pub async fn configure_queue(
         &self,
         group: &str,
         settings: QueueSettings,
-    ) -> BoxFuture<'_, Result<QueueSetup>> {
-        let request = configuration(group, settings);
-        Box::pin(async move {
-            Ok(setup(
-                call!(self.client, "ConfigureQueue" queue configure_queue, request).await?,
-            ))
-        })
+    ) -> Result<v1::QueueSetup> {
+        self.call(configuration(group, settings)).await
     }
 }

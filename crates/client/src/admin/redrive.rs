@@ -6,13 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::v1;
+use timberline_proto::v1::{self, MissingOriginal};
 use tokio::time::{Instant, sleep_until};
 
 use crate::ConfigSource;
 use crate::admin::Admin;
-use crate::admin::queues::{DEAD_LETTER_TOPIC, call};
-use crate::connection::Connection;
+use crate::admin::queues::DEAD_LETTER_TOPIC;
 use crate::error::Result;
 
 /// Maximum number of dead letters per request, and in the result of a dry run.
@@ -20,19 +19,6 @@ const PAGE_RECORDS: u64 = 1_000;
 const SELECTED_MAX: usize = 10_000;
 /// A redrive with a rate sends about this many requests per second.
 const PAGES_PER_SECOND: u32 = 5;
-
-/// What a redrive does with a dead letter whose original is no longer in its topic.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum MissingOriginal {
-    /// Stops before it.
-    #[default]
-    Stop,
-    /// Appends the copy to the source topic, where every group reads it.
-    Republish,
-    /// Counts it and continues.
-    Skip,
-}
 
 /// The result of a redrive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,25 +37,7 @@ pub struct Redrive {
     /// In a dry run, the number of dead letters that match.
     pub matched: i64,
     /// In a dry run, the first 10,000 of them.
-    pub selected: Vec<DeadLetter>,
-}
-
-/// A dead letter that awaits a redrive.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct DeadLetter {
-    /// The original's topic.
-    pub topic: String,
-    /// The original's partition.
-    pub partition: i32,
-    /// The original's offset.
-    pub offset: i64,
-    /// The first 256 bytes of the key.
-    pub key: Option<Bytes>,
-    /// Why the record became a dead letter.
-    pub reason: String,
-    /// When it did, in milliseconds since the Unix epoch.
-    pub timestamp_ms: i64,
+    pub selected: Vec<v1::DeadLetterSummary>,
 }
 
 /// Which dead letters a redrive returns, and how fast. A dead letter must meet all conditions. The
@@ -103,17 +71,12 @@ pub struct RedriveOptions {
 
 impl RedriveOptions {
     fn request(&self, group: &str, partition: i32) -> v1::RedriveSelectionRequest {
-        let missing = match self.missing {
-            MissingOriginal::Stop => v1::MissingOriginal::Stop,
-            MissingOriginal::Republish => v1::MissingOriginal::Republish,
-            MissingOriginal::Skip => v1::MissingOriginal::Skip,
-        };
         v1::RedriveSelectionRequest {
             redrive: Some(v1::RedriveQueueRequest {
                 group_id: group.to_owned(),
                 partition,
                 end_offset: None,
-                missing: missing.into(),
+                missing: self.missing.into(),
             }),
             validate_only: self.dry_run,
             key: self.key.clone(),
@@ -150,15 +113,7 @@ impl Redrive {
         self.stopped
             .extend(Some(page.stopped).filter(|cause| !cause.is_empty()));
         let room = SELECTED_MAX.saturating_sub(self.selected.len());
-        let letters = page.selected.into_iter().take(room);
-        self.selected.extend(letters.map(|letter| DeadLetter {
-            topic: letter.topic,
-            partition: letter.partition,
-            offset: letter.offset,
-            key: letter.key,
-            reason: letter.reason,
-            timestamp_ms: letter.timestamp_ms,
-        }));
+        self.selected.extend(page.selected.into_iter().take(room));
     }
 
     fn handled(&self) -> u64 {
@@ -214,7 +169,7 @@ impl Admin {
                 .into());
             };
             // The default topic is created for the first dead letter.
-            if topic.source == ConfigSource::Default
+            if topic.source() == ConfigSource::Default
                 && self.describe_queue(group).await?.awaiting_redrive == Some(0)
             {
                 return Ok(Redrive::default());
@@ -285,8 +240,8 @@ impl Admin {
         };
         match request.redrive.clone().filter(|_| *options == plain) {
             // This call works at every feature level that has queues.
-            Some(all) => call!(self, "RedriveQueue", redrive_queue, all).await,
-            None => call!(self, "RedriveSelection", redrive_selection, request.clone()).await,
+            Some(all) => self.call(all).await,
+            None => self.call(request.clone()).await,
         }
     }
 }

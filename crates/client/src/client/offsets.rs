@@ -151,7 +151,7 @@ impl<'a> OffsetLookup<'a> {
             .await
         {
             Ok(view) => {
-                let is_other = matches!(&self.topic_ref.r#ref, Some(v1::topic_ref::Ref::Id(id)) if view.info.topic_id.0[..] != id[..]);
+                let is_other = matches!(&self.topic_ref.r#ref, Some(v1::topic_ref::Ref::Id(id)) if view.info.topic_id != id);
                 *known = Some(if is_other { 0 } else { view.leaders.len() });
                 is_other
             }

@@ -88,7 +88,7 @@ impl Consumer {
     /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, or a request fails.
     pub async fn assign(&mut self, topic: &str, partition: i32, from: Position) -> Result<()> {
         let view = self.client.topic_with_partition(topic, partition).await?;
-        let topic_id = view.info.topic_id.0;
+        let topic_id = view.info.id().0;
         self.start_at(topic.into(), topic_id, partition, from).await
     }
 

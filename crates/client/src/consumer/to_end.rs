@@ -41,7 +41,7 @@ impl Client {
         let client = self.with_isolation(options.isolation);
         let timeout = client.options().request_timeout;
         let view = client.fetch_topic(topic).await?;
-        let topic_id = view.info.topic_id.0;
+        let topic_id = view.info.id().0;
         let offsets = async |client: &Client, position| {
             let items =
                 Vec::from_iter((0..view.leaders.len() as i32).map(|number| (number, position)));

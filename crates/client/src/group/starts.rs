@@ -40,8 +40,8 @@ pub(crate) async fn partition_counts(
     all: bool,
 ) -> Result<PartitionCounts> {
     let mut known = PartitionCounts::new();
-    let mut add = |info: &crate::types::TopicInfo| {
-        known.insert(info.topic_id, info.partitions.len() as i32);
+    let mut add = |info: &v1::TopicInfo| {
+        known.insert(info.id(), info.partitions.len() as i32);
     };
     if all {
         let listed = client.admin().list_topics(false).await?;

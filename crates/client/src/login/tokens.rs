@@ -1,4 +1,4 @@
-//! Caches the token of a provider, and renews it on each open connection (ADR 0081).
+//! Caches the token of a provider, and renews it on each open connection.
 //!
 //! **Invariants.** At most one call of the provider runs at a time. A connection replaces its token only
 //! with one that its broker has accepted, and is closed before that broker would reject it. No call thus fails

@@ -1,4 +1,4 @@
-//! Tells a poison record from an outage of the handler's dependency (ADR 0080).
+//! Tells a poison record from an outage of the handler's dependency.
 //!
 //! A record's first failed attempt counts against it. A later one counts only if other records succeed:
 //!
@@ -9,6 +9,9 @@
 //!
 //! The first rule cannot hold within one outage. The second lets a poison record fail although no further
 //! records arrive.
+//!
+//! A time limit would turn every longer outage into dead letters, and handling a finished record
+//! again as a control would break its key's order.
 
 /// Counts the starts of handlers.
 type Tick = u64;

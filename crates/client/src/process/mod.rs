@@ -1,9 +1,12 @@
-//! Runs an application's handler concurrently over a consumer group (ADR 0080).
+//! Runs an application's handler concurrently over a consumer group.
 //!
 //! `scheduler` makes the decisions, and this module executes them with a [`GroupConsumer`] and `tasks`. It
 //! sends no commits itself: the consumer's auto-commit does, up to each partition's commit limit.
 //!
 //! **Invariant.** A record's commit limit is set before the next poll, which would mark it as processed.
+//!
+//! Finished records after the limit are not stored in the commit's metadata, so that Kafka's tools
+//! and clients can take over the group.
 
 mod dead_letters;
 mod evidence;

@@ -1,4 +1,8 @@
 //! Failed batches of which the application does not know yet.
+//!
+//! A failure is reported once, because repeating it would break programs that handle errors. The
+//! task and the clone that sent the record get it even after another caller has, or they would
+//! confirm a lost record.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -120,7 +120,7 @@ impl Shared {
         let mut topics = self.topics.write();
         let known = topics
             .get(info.name.as_str())
-            .filter(|topic| topic.topic_id == info.topic_id.0);
+            .filter(|topic| topic.topic_id == info.id().0);
         let topic = match known {
             Some(topic) => topic.clone(),
             None if topics.len() >= MAX_TOPICS => {
@@ -131,7 +131,7 @@ impl Shared {
                 });
             }
             None => {
-                let topic = Arc::new(Topic::new(&info.name, info.topic_id.0));
+                let topic = Arc::new(Topic::new(&info.name, info.id().0));
                 topics.insert(topic.name.clone(), topic.clone());
                 topic
             }

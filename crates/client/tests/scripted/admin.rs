@@ -3,10 +3,8 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use timberline_client::{
-    ApiError, ConfigChange, ConfigSource, NewTopic, OperationKind, OperationState, Position,
-    Reason, TrimTarget,
-};
+use timberline_client::v1::{OperationKind, OperationState, TrimPartition};
+use timberline_client::{ApiError, ConfigChange, ConfigSource, NewTopic, Position, Reason};
 use timberline_proto::v1;
 use timberline_proto::v1::admin_service_server::AdminService;
 use tonic::{Request, Response, Status};
@@ -338,10 +336,7 @@ async fn changes_are_retried_under_one_request_id() {
     script.lock().reject = vec![Reason::Overloaded, Reason::Draining];
     let new = NewTopic::new("orders", 3).config("retention.ms", "5");
     let created = with_timeout(admin.create_topic(new)).await.unwrap();
-    assert_eq!(
-        (created.name.as_str(), created.topic_id.0),
-        ("orders", [9; 16])
-    );
+    assert_eq!((created.name.as_str(), created.id().0), ("orders", [9; 16]));
     let creations = std::mem::take(&mut script.lock().creations);
     assert_eq!(creations.len(), 3);
     assert!(!creations[0].request_id.is_empty());
@@ -386,7 +381,7 @@ async fn responses_are_typed() {
     ];
     let config = admin.alter_config("a", &changes, false).await.unwrap();
     assert_eq!(
-        (config[0].value.as_str(), config[0].source),
+        (config[0].value.as_str(), config[0].source()),
         ("5", ConfigSource::Topic)
     );
     let requests = broker.state.admin.0.lock().changes.clone();
@@ -394,7 +389,7 @@ async fn responses_are_typed() {
         (requests[0].value.as_deref(), requests[1].value.as_deref()),
         (Some("5"), None)
     );
-    let target = |partition, before_offset| TrimTarget {
+    let target = |partition, before_offset| TrimPartition {
         partition,
         before_offset,
     };
@@ -406,10 +401,10 @@ async fn responses_are_typed() {
         )
         .await
         .unwrap();
-    assert_eq!(outcomes[0].result, Ok(5));
-    assert_eq!(outcomes[1].result, Ok(77));
+    assert_eq!(outcomes[0].result(), Ok(5));
+    assert_eq!(outcomes[1].result(), Ok(77));
     assert_eq!(
-        outcomes[2].result.as_ref().unwrap_err().reason,
+        outcomes[2].result().as_ref().unwrap_err().reason,
         Some(Reason::UnknownPartition)
     );
     let items = [
@@ -453,7 +448,7 @@ async fn status_requests_to_a_live_broker_are_retried() {
     };
     let admin = client(&first).await.admin();
     let status = with_timeout(admin.cluster_info()).await.unwrap();
-    let reported = status.brokers.iter().map(|state| state.broker.broker_id);
+    let reported = status.brokers.iter().map(|state| state.broker().broker_id);
     assert_eq!(reported.collect::<Vec<_>>(), [1, 2]);
     assert!(
         !other.state.admin.0.lock().ignore_next_status,
@@ -498,7 +493,7 @@ async fn brokers_and_leaders_are_moved() {
     assert_eq!(leader.unwrap(), 3);
     let drain = admin.drain_broker(2).await.unwrap();
     assert_eq!(
-        (drain.kind, drain.state, drain.broker_id, drain.total),
+        (drain.kind(), drain.state(), drain.broker_id, drain.total),
         (OperationKind::Drain, OperationState::Running, Some(2), 7)
     );
     let risk = admin.can_stop(2).await.unwrap();

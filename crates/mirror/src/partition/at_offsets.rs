@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use timberline_client::{Admin, Error as ClientError, Reason, TrimTarget};
+use timberline_client::v1::TrimPartition;
+use timberline_client::{Admin, Error as ClientError, Reason};
 use timberline_record::{Batch, BatchBuilder, BatchHeader, BatchOptions, Limits, Record};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -229,7 +230,7 @@ impl Partition {
             append(&admin, &topic, partition, &batches.done, &unwritten).await?;
             drop(permit);
             if log_start.is_some() {
-                let trim = [TrimTarget {
+                let trim = [TrimPartition {
                     partition,
                     before_offset: log_start,
                 }];

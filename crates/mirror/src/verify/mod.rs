@@ -9,7 +9,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
-use timberline_client::{Reason, TopicDescription};
+use timberline_client::Reason;
+use timberline_client::v1::DescribeTopicResponse;
 use timberline_kafka::Code;
 
 use self::readers::Readers;
@@ -145,7 +146,7 @@ impl Mirror {
             }
             target => target?,
         };
-        let (in_source, in_target) = (topic.leaders.len(), target.topic.partitions.len());
+        let (in_source, in_target) = (topic.leaders.len(), target.topic().partitions.len());
         if in_source != in_target {
             run.result.differences.push(format!("{name}: the partition count is {in_source} in the source and {in_target} in the target"));
         }
@@ -186,7 +187,7 @@ impl Mirror {
         &mut self,
         (topic, number, leader): (&Arc<str>, i32, i32),
         settings: &[Setting],
-        described: &TopicDescription,
+        described: &DescribeTopicResponse,
         run: &mut Run<'_>,
     ) -> Result<Vec<String>, Error> {
         let state = (described.partitions.iter()).find(|state| state.partition == number);

@@ -5,6 +5,8 @@
 //! cargo run --manifest-path crates/proto/generate/Cargo.toml -- --check   exits with 1 if outdated
 //! ```
 
+mod extensions;
+
 use std::error::Error;
 use std::fs;
 use std::path::Path;
@@ -51,6 +53,7 @@ fn generate(proto: &Path, out: &Path) -> Result<(), Box<dyn Error>> {
         .retain(|file| file.package() != "timberline.internal.v1");
     let bytes = prost::Message::encode_to_vec(&of_clients);
     fs::write(out.join("descriptors.bin"), bytes)?;
+    fs::write(out.join("extensions.rs"), extensions::of(&of_clients))?;
     tonic_prost_build::configure()
         .out_dir(out)
         .bytes(".")

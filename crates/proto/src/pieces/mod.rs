@@ -2,6 +2,9 @@
 //!
 //! tonic copies each message through one buffer. [`Outgoing`] instead sends a message as several
 //! buffers, and [`Incoming`] decodes it from the received frames. The wire format is unchanged.
+//!
+//! Those copies took a quarter of the CPU time of reading. A separate protocol would have to be
+//! implemented by every client, and a buffer type for prost would need `unsafe` code.
 
 pub(crate) mod gathered;
 mod incoming;

@@ -1,4 +1,7 @@
 //! The effects of changing or deleting a topic.
+//!
+//! A preview is a call of its own, because `validate_only` goes to the controller, which may run an
+//! older release.
 
 use super::{Calls, WARNING_TIMEOUT, describe_delays, list_queues, named, warning};
 use crate::error::ApiError;

@@ -14,7 +14,7 @@ use crate::latency::Latencies;
 /// Tracks gaps between acknowledgements, per partition and overall. Shared by the tasks that await
 /// acknowledgements.
 #[derive(Debug)]
-pub(super) struct Gaps {
+pub struct Gaps {
     partitions: Vec<Mutex<GapTracker>>,
     any: Mutex<GapTracker>,
     /// Latencies from scheduled send time to acknowledgement, accumulated since they were last
@@ -69,7 +69,7 @@ impl RoundGaps {
 }
 
 impl Gaps {
-    pub(super) fn new(partitions: usize, now: Instant) -> Gaps {
+    pub fn new(partitions: usize, now: Instant) -> Gaps {
         let tracker = GapTracker {
             last: now,
             longest: Duration::ZERO,
@@ -89,17 +89,17 @@ impl Gaps {
     }
 
     /// Number of delivery failures so far.
-    pub(super) fn failed(&self) -> u64 {
+    pub fn failed(&self) -> u64 {
         self.failed.load(Ordering::Relaxed)
     }
 
     /// The latencies of the acknowledgements since the last call.
-    pub(super) fn take_latencies(&self) -> Latencies {
+    pub fn take_latencies(&self) -> Latencies {
         std::mem::take(&mut *lock(&self.latencies))
     }
 
     /// Records the acknowledgement of a record scheduled at `due`.
-    pub(super) fn acknowledged(&self, partition: usize, due: Instant, now: Instant) {
+    pub fn acknowledged(&self, partition: usize, due: Instant, now: Instant) {
         if let Some(tracker) = self.partitions.get(partition) {
             lock(tracker).acknowledged(due, now);
             lock(&self.any).acknowledged(due, now);
@@ -108,14 +108,14 @@ impl Gaps {
     }
 
     /// Starts a repetition. Completed gaps are discarded; ongoing gaps are kept.
-    pub(super) fn begin(&self) {
+    pub fn begin(&self) {
         for tracker in self.all() {
             lock(tracker).longest = Duration::ZERO;
         }
     }
 
     /// Returns the longest gaps between acknowledgements so far in this repetition.
-    pub(super) fn until(&self, now: Instant) -> RoundGaps {
+    pub fn until(&self, now: Instant) -> RoundGaps {
         let lanes = self.partitions.iter().zip(0..);
         let longest =
             lanes.map(|(tracker, partition)| (lock(tracker).longest_until(now), partition));
@@ -134,7 +134,7 @@ impl Gaps {
     }
 
     /// Counts the partitions that have not acknowledged any record scheduled after `since`.
-    pub(super) fn stalled_since(&self, since: Instant) -> usize {
+    pub fn stalled_since(&self, since: Instant) -> usize {
         let silent =
             |tracker: &&Mutex<GapTracker>| lock(tracker).due.is_none_or(|due| due <= since);
         self.partitions.iter().filter(silent).count()

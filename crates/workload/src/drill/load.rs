@@ -21,20 +21,20 @@ const PENDING_MAX: usize = 1 << 16;
 
 /// The workload parameters.
 #[derive(Clone, Debug)]
-pub(super) struct Plan {
-    pub(super) topic: String,
-    pub(super) partitions: usize,
+pub struct Plan {
+    pub topic: String,
+    pub partitions: usize,
     /// Total records per second.
-    pub(super) rate: f64,
+    pub rate: f64,
     /// Value size in bytes.
-    pub(super) size: usize,
-    pub(super) run: u64,
+    pub size: usize,
+    pub run: u64,
     /// Number of records to send, or `None` to run until stopped.
-    pub(super) records: Option<u64>,
+    pub records: Option<u64>,
 }
 
 /// The client that produces the load.
-pub(super) enum Client {
+pub enum Client {
     /// The Timberline client library.
     Library(Producer),
     /// An external client program specified by the user.
@@ -48,21 +48,21 @@ impl From<Producer> for Client {
 }
 
 /// A running load generator.
-pub(super) struct Load {
-    pub(super) gaps: Arc<Gaps>,
+pub struct Load {
+    pub gaps: Arc<Gaps>,
     stop: watch::Sender<bool>,
     sender: JoinHandle<Result<()>>,
     collectors: Vec<JoinHandle<Collector>>,
 }
 
 /// The results of a load generator.
-pub(super) struct LoadResult {
+pub struct LoadResult {
     /// Each partition's tracker of sent and acknowledged records.
-    pub(super) trackers: Vec<Tracker>,
+    pub trackers: Vec<Tracker>,
     /// Records that the producer failed to deliver.
-    pub(super) failed: u64,
+    pub failed: u64,
     /// The first produce error.
-    pub(super) first_error: Option<Error>,
+    pub first_error: Option<Error>,
 }
 
 /// A pending delivery that resolves to the record's offset.
@@ -100,7 +100,7 @@ struct Collector {
 
 impl Load {
     /// Starts producing.
-    pub(super) fn start(client: impl Into<Client>, plan: &Plan) -> Load {
+    pub fn start(client: impl Into<Client>, plan: &Plan) -> Load {
         let gaps = Arc::new(Gaps::new(plan.partitions, Instant::now()));
         let (stop, stopped) = watch::channel(false);
         let mut lanes = Vec::new();
@@ -134,7 +134,7 @@ impl Load {
     ///
     /// # Errors
     /// Returns the sender task's error.
-    pub(super) async fn finish(self) -> Result<LoadResult> {
+    pub async fn finish(self) -> Result<LoadResult> {
         self.stop.send_replace(true);
         self.end().await
     }
@@ -143,7 +143,7 @@ impl Load {
     ///
     /// # Errors
     /// Returns the sender task's error.
-    pub(super) async fn end(self) -> Result<LoadResult> {
+    pub async fn end(self) -> Result<LoadResult> {
         self.sender.await??;
         let mut loaded = LoadResult {
             trackers: Vec::new(),

@@ -10,43 +10,38 @@
 //! partitions, gaps shorter than P/R seconds cannot be detected.
 //!
 //! The modules `transfer`, `resize`, `disks` and `roll` vary this sequence. These drills have their
-//! own reports: [`rebuild`], [`unclean_recovery`], [`group`], [`metadata`], [`damage`],
-//! [`queue`], [`slow_link`], [`soak`] and [`transactions`].
+//! own reports: [`restore`], [`regions`], [`unclean_recovery`] and [`slow_link`]. The drills in
+//! `tests/drills` use the same parts.
 //!
 //! If recovery times out, the drill ends and reports the failure with the measurements so far.
 
-pub mod damage;
+mod committed;
 mod disks;
 mod gaps;
-pub mod group;
-mod load;
-pub mod metadata;
+pub mod load;
 mod program;
-pub mod queue;
-pub mod rebuild;
 pub mod regions;
+mod report;
 mod resize;
 pub mod restore;
 mod roll;
 pub mod slow_link;
-pub mod soak;
-mod tail;
-mod tracker;
-pub mod transactions;
+pub mod tail;
+pub mod tracker;
 mod transfer;
 pub mod unclean_recovery;
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use timberline_client::{Client, NewTopic, Operation, OperationState, ProducerOptions, TopicInfo};
+use timberline_client::v1::{Operation, OperationState};
+use timberline_client::{Client, NewTopic, ProducerOptions, TopicInfo};
 
+pub use self::report::{DrillEvent, DrillReport};
 use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
-use crate::ledger::Verdict;
 use crate::observer::{Observer, POLL_INTERVAL, busiest_leader, is_fully_replicated};
 pub use gaps::{GapSummary, RoundGaps};
 use load::{Load, Plan};
@@ -61,15 +56,15 @@ pub const TOPIC: &str = "drill";
 /// Minimum records per second per partition.
 pub const PARTITION_RATE_MIN: f64 = 20.0;
 /// Replication factor, if there are enough brokers.
-const REPLICAS: usize = 3;
+pub const REPLICAS: usize = 3;
 /// How long brokers may take to form a cluster.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+pub const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a partition may be without an acknowledgement before the drill gives up.
-const ACK_GAP_TIMEOUT: Duration = Duration::from_secs(60);
+pub const ACK_GAP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a graceful broker shutdown.
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for replicas to catch up.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(3);
+pub const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(3);
 /// How long a lost broker stays down.
 const OUTAGE_DURATION: Duration = Duration::from_secs(10);
 /// Interval between checks for acknowledgements.
@@ -145,145 +140,6 @@ pub struct DrillOptions {
     pub seed: u64,
     /// Shell command that starts an external producer, or `None` to use the Timberline client.
     pub client: Option<String>,
-}
-
-/// Progress events.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub enum DrillEvent {
-    /// The cluster is ready and the load has started.
-    Loaded {
-        /// Bootstrap addresses.
-        bootstrap: String,
-        /// Directory for logs and data.
-        dir: PathBuf,
-        /// Records per second.
-        rate: f64,
-    },
-    /// Brokers were killed or stopped.
-    FaultInjected {
-        /// The 1-based repetition number.
-        round: u64,
-        /// The broker IDs.
-        brokers: Vec<i32>,
-        /// Whether one of the brokers was the controller.
-        controller: bool,
-    },
-    /// One broker loses its disk while others are disrupted.
-    DiskLost {
-        /// The 1-based repetition number.
-        round: u64,
-        /// The affected broker IDs and the fault injected into each.
-        faults: Vec<(i32, &'static str)>,
-    },
-    /// Brokers joined, and replicas moved onto them.
-    Grown {
-        /// The 1-based repetition number.
-        round: u64,
-        /// The broker IDs.
-        brokers: Vec<i32>,
-        /// Number of replicas that moved.
-        moves: usize,
-        /// Time from starting the first new broker until the last replica had moved.
-        elapsed: Duration,
-    },
-    /// Brokers have left the cluster.
-    Shrunk {
-        /// The 1-based repetition number.
-        round: u64,
-        /// The broker IDs.
-        brokers: Vec<i32>,
-        /// Whether one of the brokers was the controller.
-        controller: bool,
-        /// Time from decommissioning the first broker until the last was removed.
-        elapsed: Duration,
-    },
-    /// A broker was restarted as part of a rolling restart.
-    Rolled(RolledBroker),
-    /// The cluster has recovered.
-    Recovered {
-        /// The 1-based repetition number.
-        round: u64,
-        /// The longest acknowledgement gaps in this repetition.
-        gaps: RoundGaps,
-        /// Time from the fault until unaffected brokers led all partitions, if observed.
-        last_leader: Option<Duration>,
-        /// Time from restarting the brokers until all replicas were in sync.
-        caught_up: Duration,
-    },
-    /// The load has ended and the records are being read back.
-    Reading {
-        /// Records acknowledged.
-        acknowledged: u64,
-    },
-}
-
-/// The result of the drill, as printed by `drill -o json`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct DrillReport {
-    /// Number of completed repetitions.
-    pub times: u64,
-    /// Records acknowledged.
-    pub acknowledged: u64,
-    /// Records read, each counted once.
-    pub read: u64,
-    /// Records that were acknowledged but not read.
-    pub lost: u64,
-    /// Number of duplicate reads.
-    pub duplicated: u64,
-    /// Failed, altered, misplaced, reordered and unknown records, plus 1 if the drill did not
-    /// finish.
-    pub errors: u64,
-    /// Number of delivery failures; included in `errors`.
-    pub failed: u64,
-    /// Distribution of each repetition's longest acknowledgement gap in one partition.
-    pub worst_partition_gap_ms: GapSummary,
-    /// Distribution of each repetition's longest time without any acknowledgement.
-    pub any_ack_gap_ms: GapSummary,
-    /// Time from the fault until unaffected brokers led all partitions.
-    pub last_leader_ms: GapSummary,
-    /// Time from restarting the brokers until all replicas were in sync.
-    pub caught_up_ms: GapSummary,
-    /// Per-broker restart results of the `roll` drill.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub brokers: Vec<RolledBroker>,
-    /// Total duration.
-    pub seconds: f64,
-    /// Why the drill did not finish, or the first record error; reported separately.
-    #[serde(skip)]
-    pub failure: Option<String>,
-}
-
-impl DrillReport {
-    /// Whether there were no lost records, duplicates or errors.
-    pub fn is_clean(&self) -> bool {
-        self.lost == 0 && self.duplicated == 0 && self.errors == 0
-    }
-
-    fn count(&mut self, verdict: &Verdict) {
-        self.acknowledged += verdict.acknowledged;
-        self.read += verdict.read;
-        self.lost += verdict.lost;
-        self.duplicated += verdict.duplicated;
-        self.errors += verdict.altered + verdict.misplaced + verdict.unknown + verdict.out_of_order;
-    }
-
-    /// Adds the anomalies that the tailing consumer observed.
-    fn count_tail_anomalies(&mut self, trackers: &[Tracker]) {
-        for trackers in trackers {
-            let verdict = Verdict {
-                acknowledged: 0,
-                read: 0,
-                ..trackers.verdict()
-            };
-            self.count(&verdict);
-        }
-    }
-
-    fn fail(&mut self, error: &Error) {
-        self.errors += 1;
-        self.failure.get_or_insert_with(|| error.to_string());
-    }
 }
 
 /// Runs a drill. Brokers are killed on completion or drop; the caller owns their directory.
@@ -605,7 +461,7 @@ impl Harness<'_> {
 }
 
 /// Waits until every partition has acknowledged a record scheduled after `since`.
-async fn wait_acknowledged(cluster: &mut Cluster, load: &Load, since: Instant) -> Result<()> {
+pub async fn wait_acknowledged(cluster: &mut Cluster, load: &Load, since: Instant) -> Result<()> {
     loop {
         let silent = load.gaps.stalled_since(since);
         if silent == 0 {
@@ -632,7 +488,7 @@ async fn wait_acknowledged(cluster: &mut Cluster, load: &Load, since: Instant) -
 }
 
 /// Waits until every partition is fully replicated and in sync.
-async fn wait_in_sync(
+pub async fn wait_in_sync(
     cluster: &mut Cluster,
     observer: &Observer,
     replicas: usize,
@@ -657,21 +513,21 @@ async fn wait_in_sync(
 }
 
 /// Waits until a long-running cluster operation completes.
-async fn wait_done(client: &Client, description: &str, begun: Option<Operation>) -> Result<()> {
+pub async fn wait_done(client: &Client, description: &str, begun: Option<Operation>) -> Result<()> {
     let Some(mut operation) = begun else {
         return Ok(());
     };
     let since = Instant::now();
-    while operation.state == OperationState::Running && since.elapsed() < OPERATION_TIMEOUT {
+    while operation.state() == OperationState::Running && since.elapsed() < OPERATION_TIMEOUT {
         tokio::time::sleep(OPERATION_POLL_INTERVAL).await;
         operation = client.admin().operation(&operation.operation_id).await?;
     }
-    if operation.state == OperationState::Done {
+    if operation.state() == OperationState::Done {
         return Ok(());
     }
     Err(Error::Operation {
         what: description.to_owned(),
-        state: operation.state.as_str(),
+        state: operation.state().as_str(),
         message: format!(
             "{} of {} are done; {}",
             operation.done, operation.total, operation.message

@@ -60,7 +60,7 @@ impl PendingRecords {
 
 /// A running external client. Dropping it kills its process group.
 #[derive(Debug)]
-pub(super) struct ClientProgram {
+pub struct ClientProgram {
     child: Child,
     group: Option<Pid>,
     /// The client's standard input, or `None` once closed.

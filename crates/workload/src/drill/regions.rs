@@ -4,16 +4,17 @@
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use timberline_client::{Client, Failover, RoleState, RoleStatus};
+use timberline_client::Client;
+use timberline_client::v1::{FailOverRequest, RoleState, RoleStatus};
 
 use super::START_TIMEOUT;
+use super::committed::read_to;
 use super::gaps::GapSummary;
 use super::restore::{
     INPUT, RestoreOptions, RestoreReport, Restored, State, TIMEOUT, await_point, await_restore,
     check, create_topics, feed, finish, now_ms, process, start, until,
 };
 use super::tail::ends_of;
-use super::transactions::reading::read_to;
 use crate::OnEvent;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
@@ -66,9 +67,9 @@ async fn run_unboxed(
             true => await_switchover(old).await.map(|()| None)?,
             false => Some(
                 new.admin()
-                    .fail_over(Failover::default())
+                    .fail_over(FailOverRequest::default())
                     .await?
-                    .point
+                    .point()
                     .time_ms,
             ),
         };
@@ -109,7 +110,7 @@ fn for_each_broker(cluster: &mut Cluster, act: fn(&mut Cluster, i32) -> Result<(
 
 /// Waits until the cluster has the role, and no problem with its peer.
 async fn await_role(client: &Client, state: RoleState) -> Result<()> {
-    let is_ready = |status: &RoleStatus| status.state == state && status.problems.is_empty();
+    let is_ready = |status: &RoleStatus| status.state() == state && status.problems.is_empty();
     let poll = || async { Ok(is_ready(&client.admin().describe_role().await?).then_some(())) };
     let problem = format!("a cluster is not a ready {}", state.as_str());
     until(&problem, TIMEOUT, poll).await
@@ -119,7 +120,7 @@ async fn await_role(client: &Client, state: RoleState) -> Result<()> {
 async fn begin_switchover(old: &Client) -> Result<(Instant, u64)> {
     old.admin().switch_over(TIMEOUT).await?;
     let poll = || async {
-        let is_prepared = old.admin().describe_role().await?.state != RoleState::Preparing;
+        let is_prepared = old.admin().describe_role().await?.state() != RoleState::Preparing;
         Ok(is_prepared.then(|| (Instant::now(), now_ms())))
     };
     until("the standby has not prepared the switchover", TIMEOUT, poll).await
@@ -128,9 +129,9 @@ async fn begin_switchover(old: &Client) -> Result<(Instant, u64)> {
 async fn await_switchover(old: &Client) -> Result<()> {
     let poll = || async {
         let status = old.admin().describe_role().await?;
-        match status.cancellation {
-            Some(why) => Err(Error::Invalid(format!("a switchover was cancelled: {why}"))),
-            None => Ok((status.state == RoleState::Standby).then_some(())),
+        match status.cancellation.as_str() {
+            "" => Ok((status.state() == RoleState::Standby).then_some(())),
+            why => Err(Error::Invalid(format!("a switchover was cancelled: {why}"))),
         }
     };
     until("the switchover has not ended", TIMEOUT, poll).await

@@ -12,15 +12,15 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
+use timberline_client::v1::RestoreClusterRequest;
 use timberline_client::{
-    Client, ClusterRestore, GroupOptions, NewTopic, ProducerOptions, ProducerRecord, Reason,
-    TransactionOptions,
+    Client, GroupOptions, NewTopic, ProducerOptions, ProducerRecord, Reason, TransactionOptions,
 };
 
 use super::START_TIMEOUT;
+use super::committed::{committed, read_back};
+use super::committed::{numbers, value};
 use super::gaps::GapSummary;
-use super::transactions::load::{numbers, value};
-use super::transactions::reading::{committed, read_back};
 use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
@@ -137,7 +137,7 @@ async fn run_unboxed(
             .try_for_each(|spec| remove(&spec.data_dir))?;
         (cluster, client) = start(options, round).await?;
         let began = Instant::now();
-        let mut restore = ClusterRestore::new(
+        let mut restore = RestoreClusterRequest::new(
             dir.join(format!("store-{}", round - 1))
                 .display()
                 .to_string(),

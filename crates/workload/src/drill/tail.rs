@@ -14,10 +14,10 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A record that was read.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ObservedRecord {
-    pub(super) partition: i32,
-    pub(super) offset: i64,
-    pub(super) seen: DecodedValue,
+pub struct ObservedRecord {
+    pub partition: i32,
+    pub offset: i64,
+    pub seen: DecodedValue,
 }
 
 /// A consumer that tails a topic from the beginning and tracks the records it receives.
@@ -62,7 +62,7 @@ impl Tail {
 }
 
 /// Returns the current end offsets of a topic's partitions.
-pub(super) async fn ends_of(client: &Client, topic: &str, partitions: usize) -> Result<Vec<i64>> {
+pub async fn ends_of(client: &Client, topic: &str, partitions: usize) -> Result<Vec<i64>> {
     let latest: Vec<_> = (0..partitions as i32)
         .map(|partition| (partition, Position::Latest))
         .collect();
@@ -71,11 +71,7 @@ pub(super) async fn ends_of(client: &Client, topic: &str, partitions: usize) -> 
 }
 
 /// Reads a topic up to its current end and adds the records to the partition ledgers.
-pub(super) async fn read_back(
-    client: &Client,
-    topic: &str,
-    trackers: &mut [Tracker],
-) -> Result<()> {
+pub async fn read_back(client: &Client, topic: &str, trackers: &mut [Tracker]) -> Result<()> {
     let partitions = trackers.len();
     let note = |partition: i32, offset, value: &[u8]| {
         if let Some(trackers) = trackers.get_mut(partition as usize) {
@@ -86,7 +82,7 @@ pub(super) async fn read_back(
 }
 
 /// Reads a topic from the beginning to its current end.
-pub(super) async fn read_all(
+pub async fn read_all(
     client: &Client,
     topic: &str,
     partitions: usize,

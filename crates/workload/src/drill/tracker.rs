@@ -15,10 +15,10 @@ const HEAD_BYTES: usize = RUN_BYTES + 4 + 8;
 /// Minimum value size in bytes.
 pub const SIZE_MIN: usize = HEAD_BYTES + 8;
 /// Maximum records per partition, which limits each bitmap to 8 MiB.
-pub(super) const RECORDS_MAX: u64 = 1 << 26;
+pub const RECORDS_MAX: u64 = 1 << 26;
 
 /// Builds a self-identifying value. `filler` determines its length and padding.
-pub(super) fn value(run: u64, partition: i32, number: u64, filler: &Bytes) -> Bytes {
+pub fn value(run: u64, partition: i32, number: u64, filler: &Bytes) -> Bytes {
     let size = filler.len().max(SIZE_MIN);
     let mut value = BytesMut::with_capacity(size);
     value.put_u64(run);
@@ -35,7 +35,7 @@ pub(super) fn value(run: u64, partition: i32, number: u64, filler: &Bytes) -> By
 
 /// The classification of a consumed value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DecodedValue {
+pub enum DecodedValue {
     Record {
         partition: i32,
         number: u64,
@@ -46,7 +46,7 @@ pub(super) enum DecodedValue {
 }
 
 /// Decodes a value and checks whether it belongs to this run.
-pub(super) fn recognize(run: u64, value: &[u8]) -> DecodedValue {
+pub fn recognize(run: u64, value: &[u8]) -> DecodedValue {
     let field = |at: usize| {
         let bytes = value.get(at..at + 8)?.try_into().ok()?;
         Some(u64::from_be_bytes(bytes))
@@ -106,7 +106,7 @@ impl Bits {
 
 /// Tracks the acknowledged and consumed records of one partition.
 #[derive(Clone, Debug)]
-pub(super) struct Tracker {
+pub struct Tracker {
     run: u64,
     partition: i32,
     /// Count of sequence numbers assigned so far. Higher numbers were never sent.
@@ -127,7 +127,7 @@ pub(super) struct Tracker {
 }
 
 impl Tracker {
-    pub(super) fn new(run: u64, partition: i32) -> Tracker {
+    pub fn new(run: u64, partition: i32) -> Tracker {
         Tracker {
             run,
             partition,
@@ -146,12 +146,12 @@ impl Tracker {
     }
 
     /// Marks the record with this sequence number as sent.
-    pub(super) fn sent(&mut self, number: u64) {
+    pub fn sent(&mut self, number: u64) {
         self.sent = self.sent.max(number + 1);
     }
 
     /// Records an acknowledgement at `offset`.
-    pub(super) fn acknowledged(&mut self, number: u64, offset: i64) {
+    pub fn acknowledged(&mut self, number: u64, offset: i64) {
         if self.acknowledged.set(number) {
             self.acknowledged_position_sum = self
                 .acknowledged_position_sum
@@ -160,12 +160,12 @@ impl Tracker {
     }
 
     /// Marks a record as read.
-    pub(super) fn read(&mut self, value: &[u8], offset: i64) {
+    pub fn read(&mut self, value: &[u8], offset: i64) {
         self.read_decoded(recognize(self.run, value), offset);
     }
 
     /// Marks an already decoded record as read.
-    pub(super) fn read_decoded(&mut self, seen: DecodedValue, offset: i64) {
+    pub fn read_decoded(&mut self, seen: DecodedValue, offset: i64) {
         if offset < self.position {
             self.out_of_order += 1;
         }
@@ -201,13 +201,13 @@ impl Tracker {
         }
     }
 
-    pub(super) fn acknowledged_count(&self) -> u64 {
+    pub fn acknowledged_count(&self) -> u64 {
         self.acknowledged.count
     }
 
     /// Summarizes the result. Unacknowledged records may be present or absent. `misplaced` is 1 if
     /// any offset differs.
-    pub(super) fn verdict(&self) -> Verdict {
+    pub fn verdict(&self) -> Verdict {
         let lost = self.acknowledged.without(&self.read);
         Verdict {
             acknowledged: self.acknowledged.count,

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 
 use timberline_runtime::RarePath;
 
-/// A run of this many seeds must reach every path.
+/// A run of this many seeds must reach every path, unless it has only some of the features.
 const LONG_RUN_SEEDS: usize = 200;
 const PREFIX: &str = "reached ";
 
@@ -34,6 +34,8 @@ pub(crate) fn report() -> bool {
     if seeds.is_empty() {
         return true;
     }
+    let must_reach_all =
+        seeds.len() >= LONG_RUN_SEEDS && std::env::var_os("SIM_FEATURES").is_none();
     let mut is_complete = true;
     eprintln!("{:24} {:>9} {:>7}", "rare path", "times", "seeds");
     for path in RarePath::ALL.iter().map(|path| format!("{path:?}")) {
@@ -43,7 +45,7 @@ pub(crate) fn report() -> bool {
             counts.iter().sum::<u64>(),
             counts.len()
         );
-        if counts.is_empty() && seeds.len() >= LONG_RUN_SEEDS {
+        if counts.is_empty() && must_reach_all {
             eprintln!("error: none of {} seeds has reached {path}", seeds.len());
             is_complete = false;
         }

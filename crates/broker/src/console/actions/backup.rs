@@ -2,10 +2,10 @@
 
 use serde::Deserialize;
 use serde_json::json;
-use timberline_node::{Operation, Overview, Resource};
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 use timberline_proto::v1::plan_restore_request::Request;
+use timberline_service::{Operation, Overview, Resource};
 
 use super::command::Command;
 use super::{Report, count};

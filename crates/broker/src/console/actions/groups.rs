@@ -2,10 +2,10 @@
 
 use serde::Deserialize;
 use serde_json::json;
-use timberline_node::Overview;
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 use timberline_proto::v1::reset_offsets_item::To;
+use timberline_service::Overview;
 
 use super::command::Command;
 use super::topics::previewed;

@@ -1,8 +1,9 @@
-//! Changes that a visitor makes in two steps (ADR 0058).
+//! Changes that a visitor makes in two steps.
 //!
 //! A request without `confirmed` changes nothing, and returns a preview with that field's value. The
 //! value fixes what the preview has shown, such as a topic's ID or the new offsets. Both steps are
 //! ordinary calls of the visitor's session, which authorizes and audits them.
+//! The value therefore needs no signature.
 
 mod backup;
 mod command;
@@ -13,8 +14,8 @@ mod topics;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use timberline_node::Overview;
 use timberline_proto::error::ApiError;
+use timberline_service::Overview;
 
 use super::request::WritePermit;
 

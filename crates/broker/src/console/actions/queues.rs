@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use timberline_node::{Operation, Overview, Resource};
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
+use timberline_service::{Operation, Overview, Resource};
 use timberline_state::queues::settings::DEAD_LETTER_TOPIC;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::command::Command;
 use super::{Report, check_unchanged, count};
-use crate::console::jobs::{key_text, state_of, with_retry};
+use crate::console::jobs::with_retry;
 use crate::console::queues::describe;
 use crate::console::topics::find_topic;
 
@@ -133,7 +133,10 @@ pub(super) async fn alter(cluster: &Overview, form: Alter) -> Result<Report, Api
             "The queue has no unfinished record at this offset.",
         ));
     };
-    let (key, state) = (key_text(record.key.as_deref()), state_of(record));
+    let (key, state) = (
+        record.key.as_deref().map(timberline_json::key_text),
+        record.state().as_str(),
+    );
     if state == "locked" && !form.force || state == "dead" && form.change == Change::Retry {
         return Ok(Report::of(format!(
             "The record is {state} now. List the jobs again."
@@ -284,9 +287,11 @@ impl Redrive {
                 unknown_keys += page.unknown_keys;
                 for at in page.selected.iter().take(LISTED_MAX - report.rows.len()) {
                     let position = format!("{}/{} at {}", at.topic, at.partition, at.offset);
-                    report
-                        .rows
-                        .push(json!([position, key_text(at.key.as_deref()), at.reason]));
+                    report.rows.push(json!([
+                        position,
+                        at.key.as_deref().map(timberline_json::key_text),
+                        at.reason
+                    ]));
                 }
                 if !page.stopped.is_empty() {
                     report

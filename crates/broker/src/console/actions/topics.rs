@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::json;
-use timberline_node::Overview;
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
+use timberline_service::Overview;
 
 use super::command::Command;
 use super::{Report, check_unchanged, count};
@@ -164,8 +164,8 @@ pub(super) async fn configure(cluster: &Overview, form: Configure) -> Result<Rep
 pub(super) async fn delete(cluster: &Overview, form: Delete) -> Result<Report, ApiError> {
     let (name, mut request) = (&form.topic, v1::DeleteTopicRequest::default());
     cluster.allow(
-        timberline_node::Operation::Delete,
-        timberline_node::Resource::Topic(name),
+        timberline_service::Operation::Delete,
+        timberline_service::Resource::Topic(name),
     )?;
     if let Some(precondition) = form.confirmed {
         request.topic = Some(unchanged(cluster, name, &precondition)?);

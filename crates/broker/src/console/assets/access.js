@@ -35,6 +35,7 @@ export function render(data, context) {
     section("Users", listing(data.users, ["user", "password", "superuser"], (one) => [one.name, one.has_password ? "yes" : "no", one.is_super ? "yes" : "no"])),
     section("ACLs", listing(data.acls, ["user", "resource", "effect", "rule"], (one) => [one.user, one.name, one.deny ? h("b", { class: "bad" }, "deny") : "allow", one.text])),
     section("Quotas", listing(data.quotas, ["user", "client ID", "produce / s", "consume / s", "CPU / s"], (one) =>
-      [entity(one.user), entity(one.client_id), bytes(one.produce_bytes), bytes(one.consume_bytes), span(one.request_ms)])),
+      [entity(one.user), entity(one.client_id), bytes(one.produce_bytes_per_second), bytes(one.consume_bytes_per_second),
+        span(one.request_micros_per_second && one.request_micros_per_second / 1000)])),
   ];
 }

@@ -19,17 +19,17 @@ function storeState(tasks) {
   return probe?.state === "working" ? "available" : "unknown";
 }
 
-/** @param {{ error: string, copied: boolean, loading_partitions: number, pending_bytes: number }} restore */
+/** @param {{ error: string | null, copied: boolean, loading_partitions: number, pending_bytes: number }} restore */
 function progress({ error, copied, loading_partitions, pending_bytes }) {
-  if (error !== "") return h("b", { class: "bad" }, error);
+  if (error !== null) return h("b", { class: "bad" }, error);
   if (loading_partitions > 0) return `loading ${many(loading_partitions, "partition")}`;
   return copied ? "complete" : `usable; up to ${bytes(pending_bytes)} to copy`;
 }
 
-/** @param {{ state: string, peer_url: string, loss_ms: number | null, problems: string[] }} role */
-function standby({ state, peer_url, loss_ms, problems }) {
+/** @param {{ role: string, peer_url: string, loss_ms: number | null, problems: string[] }} status */
+function standby({ role, peer_url, loss_ms, problems }) {
   return h("section", null, h("h2", null, "Standby"), problems.map((text) => h("p", { class: "notice warn" }, text)),
-    h("dl", { class: "facts" }, fact("role", state), fact("other cluster", peer_url),
+    h("dl", { class: "facts" }, fact("role", role), fact("other cluster", peer_url),
       fact("a failover would lose", loss_ms === null ? "unknown" : `up to ${(loss_ms / 1000).toFixed(1)} s`)));
 }
 
@@ -38,7 +38,7 @@ export function render(data, context) {
   const hasActions = data.may_change && context.visitor.write && data.url !== "";
   const point = (one) => [
     one.number, moment(one.time_ms),
-    [one.damage !== "" ? h("b", { class: "bad" }, `damaged: ${one.damage}`) : one.verified_ms === null ? "not verified yet" : `verified ${moment(one.verified_ms)}`,
+    [one.damage !== null ? h("b", { class: "bad" }, `damaged: ${one.damage}`) : one.verified_ms === null ? "not verified yet" : `verified ${moment(one.verified_ms)}`,
       one.pinned && h("span", { class: "badge good" }, "pinned"), one.abandoned && h("span", { class: "badge warn" }, "abandoned"),
       one.sources.length > 0 && h("div", { class: "quiet" }, `also needs ${one.sources.join(", ")}`)],
     ...(hasActions ? [[pinPoint(context, one.pinned ? "Unpin" : "Pin", one.number, !one.pinned), " ", restoreTopic(context, one.number)]] : []),
@@ -55,7 +55,7 @@ export function render(data, context) {
     h("section", null, h("h2", null, "Restored topics"),
       data.restores.length < data.restores_count && h("p", { class: "quiet" }, `${data.restores.length} of ${count(data.restores_count)}, unfinished ones first.`),
       data.restores.length === 0 ? h("p", { class: "quiet" }, "None.") : table(["topic", "point", "state", "retention"], data.restores, (one) =>
-        [h("a", { href: context.href("topics", one.topic) }, one.topic), one.point, progress(one), one.retention_paused ? "paused" : "applies"], (one) => one.topic)),
+        [h("a", { href: context.href("topics", one.topic) }, one.topic), one.point?.number, progress(one), one.retention_paused ? "paused" : "applies"], (one) => one.topic)),
     h("section", null, h("h2", null, "Restore points"),
       isCut && h("p", { class: "quiet" }, "The newest and the pinned points. “Restore a topic” finds the others by time."),
       data.points.length === 0 ? h("p", { class: "quiet" }, "None.") : table(["point", "time", "state", ...(hasActions ? ["actions"] : [])], data.points, point, (one) => one.number)),

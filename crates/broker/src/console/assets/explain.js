@@ -16,18 +16,18 @@ export function recordLink({ topic, partition, offset }, context) {
  * @param {import("./parts.js").Context} context
  */
 function remedyLinks({ remedies, may_configure, partitions }, group, context) {
-  const has = (...names) => names.some((name) => remedies.includes(`REMEDY_${name}`));
-  const state = has("LIST_RETRYING_JOBS") ? "retrying" : has("LIST_LOCKED_JOBS") ? "locked" : "";
+  const has = (...names) => names.some((name) => remedies.includes(name));
+  const state = has("list-retrying-jobs") ? "retrying" : has("list-locked-jobs") ? "locked" : "";
   const topics = partitions.map((at) => at.topic);
   const readable = topics.filter((topic) => group.readable_topics?.includes(topic));
   const link = (page, text) => h("a", { href: context.href(page) }, text);
   return [
-    has("SEEK") && group.may_reset && (topics.length === 0 || readable.length > 0)
+    has("seek") && group.may_reset && (topics.length === 0 || readable.length > 0)
       && resetOffsets(context, group.id, readable, partitions.length === 1 ? partitions[0].partition : undefined),
-    has("CHANGE_RETENTION") && may_configure && configureTopic(context, topics[0], "Change the retention", "retention.ms="),
-    (state !== "" || has("LIST_JOBS", "RETRY_JOB", "DISCARD_JOB")) && h("button", { onclick: () => showJobs(state) }, "Go to the jobs"),
-    has("END_TRANSACTION") && link("transactions", "Open transactions"),
-    context.visitor.sees_cluster && [has("CHANGE_ACCESS") && link("access", "ACLs and quotas"), has("CHECK_CLUSTER") && link("racks", "Cluster health")],
+    has("change-retention") && may_configure && configureTopic(context, topics[0], "Change the retention", "retention.ms="),
+    (state !== "" || has("list-jobs", "retry-job", "discard-job")) && h("button", { onclick: () => showJobs(state) }, "Go to the jobs"),
+    has("end-transaction") && link("transactions", "Open transactions"),
+    context.visitor.sees_cluster && [has("change-access") && link("access", "ACLs and quotas"), has("check-cluster") && link("racks", "Cluster health")],
   ];
 }
 

@@ -47,6 +47,8 @@ export function ranges(numbers) {
   return found.map(([from, to]) => (from === to ? String(from) : `${from}–${to}`)).join(", ");
 }
 
+const isMoving = (member) => JSON.stringify(member.assigned) !== JSON.stringify(member.target);
+
 const shortId = (id) => (id.length > 12 ? `…${id.slice(-8)}` : id);
 
 function members(data, context) {
@@ -54,27 +56,27 @@ function members(data, context) {
     data.members.length === 0 ? h("p", { class: "quiet" }, "The group has no members. Its offsets are kept until they expire.")
       : h("table", { class: "stack" },
         h("thead", null, h("tr", null, ["member", "client", "from", "holds", "epoch"].map((name) => h("th", { scope: "col" }, name)))),
-        h("tbody", null, data.members.map((one) => h("tr", { key: one.id },
-          h("th", { scope: "row" }, h("span", { title: one.id }, one.instance ?? one.id), !one.connected && h("span", { class: "badge warn" }, "× not connected"), one.moving && h("span", { class: "badge warn" }, "changing")),
-          h("td", { "data-label": "client" }, one.client), h("td", { "data-label": "from" }, one.address, one.rack !== "" && h("span", { class: "quiet" }, ` rack ${one.rack}`)),
-          h("td", { "data-label": "holds" }, one.assigned.length === 0 ? h("span", { class: "quiet" }, "nothing") : one.assigned.map((part) =>
-            h("div", null, h("a", { href: context.href("topics", part.topic) }, part.topic), ` ${ranges(part.partitions)}`, h("span", { class: "quiet" }, ` (${part.partitions.length})`)))),
+        h("tbody", null, data.members.map((one) => h("tr", { key: one.member },
+          h("th", { scope: "row" }, h("span", { title: one.member }, one.instance ?? one.member), !one.connected && h("span", { class: "badge warn" }, "× not connected"), isMoving(one) && h("span", { class: "badge warn" }, "changing")),
+          h("td", { "data-label": "client" }, one.client), h("td", { "data-label": "from" }, one.address, one.rack !== null && h("span", { class: "quiet" }, ` rack ${one.rack}`)),
+          h("td", { "data-label": "holds" }, Object.keys(one.assigned).length === 0 ? h("span", { class: "quiet" }, "nothing") : Object.entries(one.assigned).map(([topic, numbers]) =>
+            h("div", null, h("a", { href: context.href("topics", topic) }, topic), ` ${ranges(numbers)}`, h("span", { class: "quiet" }, ` (${numbers.length})`)))),
           h("td", { "data-label": "epoch" }, count(one.epoch)))))));
 }
 
 function partitions(data, context) {
-  const names = new Map(data.members.map((one) => [one.id, `${one.client} ${shortId(one.id)}`]));
+  const names = new Map(data.members.map((one) => [one.member, `${one.client} ${shortId(one.member)}`]));
   const most = Math.max(...data.partitions.map((one) => one.lag ?? 0), 1);
   return h("section", null, h("h2", null, "Partitions"),
     data.partitions_count > data.partitions.length && h("p", { class: "quiet" }, `The ${count(data.partitions.length)} partitions with the highest lag, out of ${count(data.partitions_count)}.`),
     h("table", { class: "stack" },
       h("thead", null, h("tr", null, ["partition", "member", "committed", "end", "lag", "relative lag"].map((name) => h("th", { scope: "col" }, name)))),
       h("tbody", null, data.partitions.map((one) => h("tr", { key: `${one.topic}/${one.partition}` },
-        h("th", { scope: "row" }, recordLink({ ...one, offset: one.lag > 0 ? Math.max(one.committed ?? 0, one.start) : null }, context)),
-        h("td", { "data-label": "member" }, one.member === "" ? h("span", { class: "quiet" }, "nobody") : h("span", { title: one.member }, names.get(one.member) ?? shortId(one.member))),
+        h("th", { scope: "row" }, recordLink({ ...one, offset: one.lag > 0 ? Math.max(one.committed ?? 0, one.log_start) : null }, context)),
+        h("td", { "data-label": "member" }, one.member === null ? h("span", { class: "quiet" }, "nobody") : h("span", { title: one.member }, names.get(one.member) ?? shortId(one.member))),
         h("td", { "data-label": "committed", title: moment(one.committed_at_ms) }, count(one.committed), one.metadata !== "" && h("span", { class: "quiet" }, ` ${one.metadata.slice(0, 40)}`)),
         h("td", { "data-label": "end" }, count(one.end)),
-        h("td", { "data-label": "lag" }, one.error !== undefined ? h("span", { class: "warn" }, one.error) : lag(one.lag, one.lag_ms)),
+        h("td", { "data-label": "lag" }, one.error !== null ? h("span", { class: "warn" }, one.error) : lag(one.lag, one.lag_ms)),
         h("td", { class: "meter", "aria-hidden": "true" }, h("span", { class: "bar" }, h("i", { style: { width: `${(((one.lag ?? 0) / most) * 100).toFixed(1)}%` } }))))))));
 }
 
@@ -82,12 +84,12 @@ export function renderOne(data, context) {
   const uncommitted = data.partitions.filter((one) => one.committed === null && one.lag === null).length;
   return [
     h("div", { class: "strip title" }, h("h1", null, data.id, state(data.state)), data.may_reset && resetOffsets(context, data.id, data.readable_topics),
-      data.may_reset && data.dead_letter_topic !== "" && redrive(context, data.id, undefined, true)),
+      data.may_reset && data.dead_letter_topic !== null && redrive(context, data.id, undefined, true)),
     explanation(data, context),
     h("dl", { class: "facts" }, fact("lag", lag(data.lag, data.lag_ms)), fact("members", count(data.members.length)), fact("assignor", data.assignor || "–"), fact("epoch", count(data.epoch)),
       fact("coordinator", brokerLink(data.coordinator, context)),
-      data.dead_letter_topic !== "" && fact("dead letters", h("a", { href: context.href("topics", data.dead_letter_topic) }, data.dead_letter_topic)),
-      data.reopened > 0 && fact("redriven, unfinished", count(data.reopened))),
+      data.dead_letter_topic !== null && fact("dead letters", h("a", { href: context.href("topics", data.dead_letter_topic) }, data.dead_letter_topic)),
+      data.reopened_records > 0 && fact("redriven, unfinished", count(data.reopened_records))),
     uncommitted > 0 && h("p", { class: "quiet" }, `The lag of ${many(uncommitted, "partition")} without a committed offset is unknown.`),
     h("div", { class: "charts" }, chart("Lag in records", data.lag_chart, count, data.sample_ms, "lag"), chart("Lag in time", data.lag_ms_chart, span, data.sample_ms, "lag")),
     members(data, context),

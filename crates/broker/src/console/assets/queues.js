@@ -34,7 +34,7 @@ export function render(data, context) {
   const row = (queue) => h("tr", { key: queue.id },
     h("th", { scope: "row" }, h("a", { href: context.href("queues", queue.id) }, queue.id)),
     cell("workers", count(queue.workers)),
-    cell("unfinished", lag(queue.lag, queue.lag_ms)),
+    cell("unfinished", lag(queue.lag, queue.oldest_ms)),
     cell("locked", count(queue.locked)),
     cell("retrying", count(queue.retrying)),
     cell("dead-lettered", count(queue.dead_lettered)),
@@ -57,10 +57,10 @@ function partitions(data, context) {
     h("th", { scope: "row", style: { "min-width": "10rem" } }, recordLink({ ...one, offset: one.lag > 0 ? one.start : null }, context)),
     cell("start", count(one.start)),
     cell("end", count(one.end)),
-    cell("unfinished", lag(one.lag, one.lag_ms)),
+    cell("unfinished", lag(one.lag, one.oldest_ms)),
     cell("locked", count(one.locked)),
     cell("retrying", count(one.retrying)),
-    cell("held back by", one.problem !== "" ? h("span", { class: "warn" }, one.problem) : LIMITS[one.limit] ?? "–"));
+    cell("held back by", one.problem !== null ? h("span", { class: "warn" }, one.problem) : LIMITS[one.limit] ?? "–"));
   return h("section", null, h("h2", null, "Partitions"),
     data.partitions_count > data.partitions.length && h("p", { class: "quiet" }, `The ${count(data.partitions.length)} partitions with the most unfinished records, out of ${count(data.partitions_count)}.`),
     h("table", { class: "stack" },
@@ -70,8 +70,8 @@ function partitions(data, context) {
 
 function settings(entries) {
   const row = (entry) => h("tr", { key: entry.key },
-    h("th", { scope: "row", title: entry.help }, entry.key),
-    cell("value", h("span", { class: entry.is_set ? "" : "quiet" }, entry.value || "–")));
+    h("th", { scope: "row", title: entry.documentation }, entry.key),
+    cell("value", h("span", { class: entry.source === "topic" ? "" : "quiet" }, entry.value || "–")));
   return entries.length > 0 && h("section", null, h("h2", null, "Settings"),
     h("table", { class: "stack" }, head(["key", "value"]), h("tbody", null, entries.map(row))));
 }
@@ -81,7 +81,7 @@ export function renderOne(data, context) {
     h("div", { class: "strip title" }, h("h1", null, data.id), data.may_change && data.dead_letter_topic !== "" && redrive(context, data.id, reloadJobs)),
     explanation(data, context, "Oldest unfinished record"),
     h("dl", { class: "facts" },
-      fact("unfinished", lag(data.lag, data.lag_ms)),
+      fact("unfinished", lag(data.lag, data.oldest_ms)),
       fact("workers", count(data.workers)),
       fact("accepted", count(data.accepted)),
       fact("dead-lettered", count(data.dead_lettered), data.dead_letter_topic !== "" && [" in ", topicLink(data.dead_letter_topic, context)]),

@@ -20,12 +20,12 @@ export function render(data, context) {
     data.transactions.length === 0 ? h("p", { class: "quiet" }, "No transaction is open.")
       : h("table", { class: "stack" },
         h("thead", null, h("tr", null, ["transactional ID", "state", "for", "timeout", "writes to", "coordinator"].map((name) => h("th", { scope: "col" }, name)))),
-        h("tbody", null, data.transactions.map((one) => h("tr", { key: one.id },
-          h("th", { scope: "row" }, one.id),
+        h("tbody", null, data.transactions.map((one) => h("tr", { key: one.transactional_id },
+          h("th", { scope: "row" }, one.transactional_id),
           cell("state", h("span", { class: one.phase === "open" ? "badge quiet" : "badge warn" }, one.phase)),
           cell("for", age(one.age_ms)),
           cell("timeout", span(one.timeout_ms)),
-          cell("writes to", one.topics.map((written) => h("div", null, h("a", { href: context.href("topics", written.topic) }, written.topic), ` ${ranges(written.partitions)}`))),
+          cell("writes to", Object.entries(one.topics).map(([topic, partitions]) => h("div", null, h("a", { href: context.href("topics", topic) }, topic), ` ${ranges(partitions)}`))),
           cell("coordinator", brokerLink(one.coordinator, context)))))),
   ];
 }

@@ -2,12 +2,12 @@
 //! Kafka equivalent.
 
 use timberline_kafka::messages::{describe_configs, list_config_resources};
-use timberline_node::{Operation, Resource};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     ConfigEntry, ConfigSource, DescribeConfigRequest, DescribeQueueConfigRequest,
     DescribeTopicDefaultsRequest, ListTopicsRequest,
 };
+use timberline_service::{Operation, Resource};
 use timberline_state::topic::config::{CLEANUP_POLICY, Defaults, KEYS, TIMESTAMPS_UNTIL, majority};
 
 use super::defaults;

@@ -8,7 +8,6 @@ use timberline_kafka::messages::{
     alter_partition_reassignments, alter_replica_log_dirs, describe_log_dirs, elect_leaders,
     list_partition_reassignments,
 };
-use timberline_node::{Operation, Resource};
 use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
@@ -16,6 +15,7 @@ use timberline_proto::v1::{
     GetMetadataRequest, ListReassignmentsRequest, ListTopicsRequest, MovePartitionRequest,
     PartitionInfo, Reassignment,
 };
+use timberline_service::{Operation, Resource};
 
 use crate::kafka::cluster::named;
 use crate::kafka::lists::{change_each, read_each};

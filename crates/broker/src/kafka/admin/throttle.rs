@@ -1,9 +1,9 @@
 //! The broker settings with which `kafka-reassign-partitions --throttle` limits a move.
 
 use timberline_kafka::messages::describe_configs::DescribeConfigsResourceResult;
-use timberline_node::{Operation, Resource};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::ConfigChange;
+use timberline_service::{Operation, Resource};
 
 use super::LONG;
 use crate::kafka::Client;

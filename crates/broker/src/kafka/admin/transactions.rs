@@ -4,10 +4,10 @@ use timberline_kafka::Code;
 use timberline_kafka::messages::{
     describe_producers, describe_transactions, list_transactions, write_txn_markers,
 };
-use timberline_node::{
+use timberline_proto::error::Reason;
+use timberline_service::{
     ListedTransactions, ProducerView, TransactionState, TransactionView, now_ms,
 };
-use timberline_proto::error::Reason;
 use timberline_state::groups::subscription::compile;
 
 use crate::kafka::lists::read_each;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::fetch;
-use timberline_node::Flow;
+use timberline_service::Flow;
 use tokio::time::{Instant, sleep_until};
 
 use self::partition::{Budget, Params, TopicPartition};

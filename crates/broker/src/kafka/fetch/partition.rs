@@ -9,8 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use timberline_kafka::messages::fetch;
 use timberline_kafka::{Code, Records};
-use timberline_node::{Isolation, MetadataRetry, OffsetBounds, ReadOptions, Reader, Signal};
 use timberline_proto::error::{ApiError, Reason};
+use timberline_service::{Isolation, MetadataRetry, OffsetBounds, ReadOptions, Reader, Signal};
 use uuid::Uuid;
 
 use super::gaps;

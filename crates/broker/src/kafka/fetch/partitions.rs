@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures::FutureExt;
 use timberline_kafka::Code;
 use timberline_kafka::messages::fetch;
-use timberline_node::{MetadataRetry, Signal};
 use timberline_proto::error::{ApiError, Reason};
+use timberline_service::{MetadataRetry, Signal};
 use tokio::time::Instant;
 use uuid::Uuid;
 

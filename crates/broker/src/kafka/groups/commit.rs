@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use timberline_kafka::messages::{offset_commit, txn_offset_commit};
 use timberline_kafka::{Code, Head, frame};
-use timberline_node::{Epochs, ProducerIdentity};
 use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{CommitItem, CommitRequest, CommitResponse};
+use timberline_service::{Epochs, ProducerIdentity};
 use timberline_state::groups::core::classic::api::{ClassicRequest, MemberIdentity};
 
 use super::code;

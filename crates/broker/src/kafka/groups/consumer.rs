@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::consumer_group_heartbeat as heartbeat;
-use timberline_node::{Member, MemberEvent, Operation, Resource};
 use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
@@ -16,6 +15,7 @@ use timberline_proto::v1::{
     join_request, join_response,
 };
 use timberline_runtime::sync::Mutex;
+use timberline_service::{Member, MemberEvent, Operation, Resource};
 
 use super::{code, timing};
 use crate::kafka::Client;

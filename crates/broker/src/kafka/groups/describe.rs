@@ -4,12 +4,12 @@ use timberline_kafka::messages::{
     consumer_group_describe, delete_groups, describe_groups, list_groups,
 };
 use timberline_kafka::{Code, consumer};
-use timberline_node::Resource;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     DeleteGroupRequest, DeleteQueueRequest, DescribeGroupRequest, DescribeGroupResponse,
     GroupState, ListGroupsRequest, TopicPartitions,
 };
+use timberline_service::Resource;
 
 use super::code;
 use super::consumer::kafka_assignor;

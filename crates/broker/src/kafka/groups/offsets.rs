@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::{offset_delete, offset_fetch};
-use timberline_node::{Operation, Resource};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     CommittedOffset, DeleteOffsetsRequest, FetchOffsetsRequest, FetchOffsetsResponse,
     FetchOffsetsTopic, TopicRef,
 };
+use timberline_service::{Operation, Resource};
 use uuid::Uuid;
 
 use super::code;

@@ -6,8 +6,8 @@ use std::ops::Range;
 use futures::future::join_all;
 use timberline_kafka::Code;
 use timberline_kafka::messages::share_acknowledge::{AcknowledgeTopic, AcknowledgementBatch};
-use timberline_node::{QueueWorker, Session};
 use timberline_proto::error::{ApiError, Reason};
+use timberline_service::{QueueWorker, Session};
 use timberline_state::queues::delivery::Outcome;
 use uuid::Uuid;
 

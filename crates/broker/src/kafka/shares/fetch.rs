@@ -10,8 +10,8 @@ use timberline_kafka::messages::share_acknowledge::{
 };
 use timberline_kafka::messages::share_fetch as fetch;
 use timberline_kafka::{Code, Records};
-use timberline_node::{Flow, MetadataRetry, QueueFetch, QueueLimits, QueueWorker};
 use timberline_proto::error::ApiError;
+use timberline_service::{Flow, MetadataRetry, QueueFetch, QueueLimits, QueueWorker};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
@@ -105,6 +105,7 @@ async fn acquire(
         false => (Duration::ZERO, Duration::ZERO),
     };
     // A client that holds records must be able to acknowledge them soon.
+    // It sends acknowledgements only after its outstanding fetch has returned.
     let quota_wait = if worker.holds_records() {
         quota_wait.min(THROTTLED_WAIT_MIN)
     } else {

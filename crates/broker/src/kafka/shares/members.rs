@@ -4,10 +4,10 @@ use timberline_kafka::Code;
 use timberline_kafka::messages::{
     share_group_describe as describe, share_group_heartbeat as heartbeat,
 };
-use timberline_node::Resource;
 use timberline_proto::error::Reason;
 use timberline_proto::internal::ShareMember;
 use timberline_proto::v1::{DescribeQueueRequest, QueueMember};
+use timberline_service::Resource;
 
 use super::{failure, state};
 use crate::kafka::Client;

@@ -5,12 +5,12 @@ use timberline_kafka::messages::{
     alter_share_group_offsets as alter, delete_share_group_offsets as delete,
     describe_share_group_offsets as describe,
 };
-use timberline_node::{Operation, Resource};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     DeleteQueueRequest, DescribeQueueRequest, QueuePartition, ResetOffsetsItem, ResetQueueRequest,
     reset_offsets_item::To,
 };
+use timberline_service::{Operation, Resource};
 
 use super::failure;
 use crate::kafka::cluster::{named, uuid};

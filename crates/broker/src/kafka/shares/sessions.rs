@@ -5,9 +5,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use timberline_kafka::Code;
-use timberline_node::{Operation, QueueWorker, Resource, Session};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_runtime::sync::Mutex;
+use timberline_service::{Operation, QueueWorker, Resource, Session};
 use timberline_state::groups::limits::is_id;
 use tokio::sync::OwnedMutexGuard;
 

@@ -5,13 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use timberline_node::config::Span;
-use timberline_node::{
+use timberline_proto::v1::CreateTopicRequest;
+use timberline_record::{BatchBuilder, BatchOptions, ProducerStamp};
+use timberline_service::config::Span;
+use timberline_service::{
     Caller, Lifecycle, Metrics, OwnHost, Phase, ReplyTo, RunningNode, Session, Start, Submission,
     WriteOrigin,
 };
-use timberline_proto::v1::CreateTopicRequest;
-use timberline_record::{BatchBuilder, BatchOptions, ProducerStamp};
 use timberline_state::metadata::table::KafkaAddresses;
 use timberline_storage::disk::RealDisk;
 use timberline_test_support::until;

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use timberline_broker::BrokerConfig;
 use timberline_broker::config::AccessMode;
-use timberline_client::{Acl, AclOperation, AclResource, Admin, ClientOptions, Quota};
+use timberline_client::v1::{Acl, AclOperation, AclResource, Quota};
+use timberline_client::{Admin, ClientOptions};
 use timberline_kafka::Code;
 use timberline_kafka::messages::{
     alter_client_quotas, alter_user_scram_credentials, consumer_group_heartbeat, delete_topics,
@@ -22,18 +23,6 @@ fn enforce(config: &mut BrokerConfig) {
     config.access.super_users.0 = vec!["root".to_owned()];
 }
 
-fn allow(user: &str, operation: AclOperation, resource: AclResource, name: &str) -> Acl {
-    Acl {
-        resource,
-        name: name.to_owned(),
-        prefix: false,
-        user: user.to_owned(),
-        host: "*".to_owned(),
-        operation,
-        deny: false,
-    }
-}
-
 /// A broker with topics `orders` and `secret`; ann may read `orders` in group `g`, eve nothing, and
 /// root everything.
 async fn secured() -> TestBroker {
@@ -49,8 +38,8 @@ async fn secured() -> TestBroker {
         admin.set_password(user, "pencil").await.unwrap();
     }
     let acls = [
-        allow("ann", AclOperation::Read, AclResource::Topic, "orders"),
-        allow("ann", AclOperation::Read, AclResource::Group, "g"),
+        Acl::allow("ann", AclOperation::Read, AclResource::Topic, "orders"),
+        Acl::allow("ann", AclOperation::Read, AclResource::Group, "g"),
     ];
     admin.alter_acls(&acls, &[]).await.unwrap();
     drop(admin);
@@ -415,14 +404,14 @@ async fn setting_a_byte_quota_keeps_the_request_quota() {
         user: Some("ann".to_owned()),
         ..Quota::default()
     };
-    quota.request_time = Some(Duration::from_millis(200));
+    quota.request_micros = Some(200_000);
     quota.produce_bytes = Some(1000);
     admin.set_quota(&quota).await.unwrap();
     assert_eq!(admin.list_quotas().await.unwrap(), [quota.clone()]);
     quota.produce_bytes = None;
     admin.set_quota(&quota).await.unwrap();
     assert_eq!(admin.list_quotas().await.unwrap(), [quota.clone()]);
-    quota.request_time = None;
+    quota.request_micros = None;
     admin.set_quota(&quota).await.unwrap();
     assert_eq!(admin.list_quotas().await.unwrap(), []);
 }

@@ -360,7 +360,7 @@ async fn timestamps_outside_the_limits_of_the_topic_are_rejected() {
         limit("message.timestamp.after.max.ms"),
     );
     let append_time = ("message.timestamp.type", "LogAppendTime");
-    let now = timberline_node::now_ms();
+    let now = timberline_service::now_ms();
     let (past, future) = (now - 2 * HOUR, now + 2 * HOUR);
     for (topic, config, rejected) in [
         ("default", vec![], vec![]),

@@ -1,6 +1,7 @@
 //! Share fetches. `tests/kafka/compare` compares the share APIs with Kafka.
 
-use timberline_client::{Admin, ClientOptions, ConfigChange, Quota};
+use timberline_client::v1::Quota;
+use timberline_client::{Admin, ClientOptions, ConfigChange};
 use timberline_kafka::Code;
 use timberline_kafka::messages::share_acknowledge::{
     AcknowledgePartition, AcknowledgeTopic, AcknowledgementBatch,

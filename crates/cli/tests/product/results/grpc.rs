@@ -138,15 +138,7 @@ async fn send_batch(
     let (topic, partition) = (call.topic.name, call.partition.unwrap());
     let batch = v1::ProduceBatch {
         correlation_id: 1,
-        topic_id: cluster
-            .client
-            .metadata(topic)
-            .await
-            .unwrap()
-            .topic_id
-            .0
-            .to_vec()
-            .into(),
+        topic_id: cluster.client.metadata(topic).await.unwrap().topic_id,
         partition,
         batch: builder.build(stamp).unwrap().into_bytes(),
         transactional_id: transactional_id.to_owned(),

@@ -86,7 +86,7 @@ impl Cluster {
     async fn leader(&self, topic: &str, partition: i32) -> usize {
         until("a leader", async || {
             let described = self.client.admin().describe_topic(topic).await.ok()?;
-            let leader = described.topic.partitions[partition as usize].leader_id?;
+            let leader = described.topic().partitions[partition as usize].leader_id?;
             Some(leader as usize - 1)
         })
         .await

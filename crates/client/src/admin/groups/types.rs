@@ -1,115 +1,12 @@
-//! Descriptions of groups and offsets, and their conversion from the wire.
+//! What applications read and change of their own groups. `v1::DescribeGroupResponse` has every field.
 
 use std::time::Duration;
 
 use timberline_proto::error::ApiError;
-use timberline_proto::v1;
+use timberline_proto::v1::{self, GroupState};
 
 use crate::group::types::TopicPartition;
 use crate::ids::TopicId;
-
-/// The state of a consumer group.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum GroupState {
-    /// A state this client does not know.
-    #[default]
-    Unknown,
-    /// The group has no members. Its offsets are retained until they expire.
-    Empty,
-    /// The group has members and is waiting for a new assignment.
-    Assigning,
-    /// Partitions are moving between members.
-    Reconciling,
-    /// Every member owns its target assignment.
-    Stable,
-    /// The group's log has unreadable records and needs [`Admin::repair_group`](crate::Admin::repair_group).
-    Damaged,
-}
-
-impl GroupState {
-    /// The lowercase name.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            GroupState::Unknown => "unknown",
-            GroupState::Empty => "empty",
-            GroupState::Assigning => "assigning",
-            GroupState::Reconciling => "reconciling",
-            GroupState::Stable => "stable",
-            GroupState::Damaged => "damaged",
-        }
-    }
-}
-
-impl From<v1::GroupState> for GroupState {
-    fn from(state: v1::GroupState) -> Self {
-        match state {
-            v1::GroupState::Unspecified => GroupState::Unknown,
-            v1::GroupState::Empty => GroupState::Empty,
-            v1::GroupState::Assigning => GroupState::Assigning,
-            v1::GroupState::Reconciling => GroupState::Reconciling,
-            v1::GroupState::Stable => GroupState::Stable,
-            v1::GroupState::Damaged => GroupState::Damaged,
-        }
-    }
-}
-
-/// An entry in a group listing.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GroupSummary {
-    /// The group ID.
-    pub group: String,
-    /// The group's state.
-    pub state: GroupState,
-    /// The assignment strategy: `sticky`, `range` or `rack-aware`.
-    pub assignor: String,
-    /// The number of members.
-    pub members: i32,
-    /// The coordinator's broker ID.
-    pub coordinator_id: i32,
-}
-
-impl From<v1::GroupSummary> for GroupSummary {
-    fn from(group: v1::GroupSummary) -> Self {
-        GroupSummary {
-            state: group.state().into(),
-            group: group.group_id,
-            assignor: group.assignor,
-            members: group.members,
-            coordinator_id: group.coordinator_id,
-        }
-    }
-}
-
-/// The result of a group repair or its dry run.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct GroupRepair {
-    /// The number of unreadable records, whose contents are lost. Zero if the group is not damaged.
-    pub unread_records: i32,
-    /// The number of committed offsets.
-    pub offsets: i32,
-}
-
-/// The groups of all coordinators that responded.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct GroupList {
-    /// The groups, sorted by ID.
-    pub groups: Vec<GroupSummary>,
-    /// Errors for coordinators that did not respond. Their groups are missing from the list.
-    pub errors: Vec<ApiError>,
-}
-
-/// The broker that coordinates a group.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Coordinator {
-    /// The broker ID.
-    pub broker_id: i32,
-    /// HOST:PORT of the broker's client listener.
-    pub address: String,
-    /// The coordinator epoch, which increases whenever the coordinator changes.
-    pub epoch: i64,
-}
 
 /// A group with its members, its offsets and its lag.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -139,7 +36,7 @@ pub struct GroupDescription {
 impl From<v1::DescribeGroupResponse> for GroupDescription {
     fn from(received: v1::DescribeGroupResponse) -> Self {
         GroupDescription {
-            state: received.state().into(),
+            state: received.state(),
             group: received.group_id,
             assignor: received.assignor,
             epoch: received.group_epoch,
@@ -279,36 +176,6 @@ impl TopicSelection {
     }
 }
 
-/// A group's committed offset in one partition.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CommittedOffset {
-    /// The topic name, or empty if the topic was deleted.
-    pub topic: String,
-    /// The topic ID.
-    pub topic_id: TopicId,
-    /// The partition.
-    pub partition: i32,
-    /// The offset of the next record for the group to read, or `None` if no offset is committed.
-    pub offset: Option<i64>,
-    /// Metadata stored with the commit.
-    pub metadata: String,
-    /// The commit time on the coordinator's clock, in milliseconds since the Unix epoch.
-    pub committed_at_ms: Option<i64>,
-}
-
-impl From<v1::CommittedOffset> for CommittedOffset {
-    fn from(entry: v1::CommittedOffset) -> Self {
-        CommittedOffset {
-            topic: entry.topic,
-            topic_id: TopicId::from_wire(&entry.topic_id).unwrap_or_default(),
-            partition: entry.partition,
-            offset: entry.offset,
-            metadata: entry.metadata,
-            committed_at_ms: entry.committed_at_ms,
-        }
-    }
-}
-
 /// The position to reset a group's offsets to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResetTo {
@@ -333,44 +200,6 @@ pub struct ResetTarget {
     pub partitions: Vec<i32>,
     /// The new position.
     pub to: ResetTo,
-}
-
-/// The result of an offset reset or its dry run for one partition.
-#[derive(Clone, Debug, PartialEq)]
-pub struct ResetOutcome {
-    /// The topic's name.
-    pub topic: String,
-    /// The partition.
-    pub partition: i32,
-    /// The committed offset before the reset.
-    pub before: Option<i64>,
-    /// The new offset, or the error.
-    pub result: Result<i64, ApiError>,
-}
-
-impl From<v1::ResetOffsetsResult> for ResetOutcome {
-    fn from(entry: v1::ResetOffsetsResult) -> Self {
-        ResetOutcome {
-            topic: entry.topic,
-            partition: entry.partition,
-            before: entry.offset_before,
-            result: match &entry.error {
-                Some(error) => Err(ApiError::from_item(error)),
-                None => Ok(entry.offset),
-            },
-        }
-    }
-}
-
-/// The result of committing or deleting one partition's offset.
-#[derive(Clone, Debug, PartialEq)]
-pub struct OffsetOutcome {
-    /// The topic ID.
-    pub topic_id: TopicId,
-    /// The partition.
-    pub partition: i32,
-    /// The error that prevented the change.
-    pub error: Option<ApiError>,
 }
 
 fn flat(topics: Vec<v1::TopicPartitions>) -> Vec<TopicPartition> {

@@ -124,7 +124,7 @@ impl Driver {
             let Some(assignment) = self.assignments.get(&id) else {
                 continue;
             };
-            if assignment.requested.topic_id != view.info.topic_id.0 {
+            if assignment.requested.topic_id != view.info.id().0 {
                 let message = format!("topic {} was deleted and recreated", view.info.name);
                 let error = ApiError::new(Reason::UnknownTopic, message).into();
                 self.on_unknown_topic(id, &error);

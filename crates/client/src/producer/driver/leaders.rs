@@ -127,7 +127,7 @@ impl Driver {
     }
 
     pub(super) fn apply_leaders(&mut self, view: &TopicView) {
-        let topic_id = &view.info.topic_id.0[..];
+        let topic_id = &view.info.topic_id[..];
         let mut replaced = false;
         for slot in 0..self.slots.len() {
             let partition = self.slots[slot].partition.clone();

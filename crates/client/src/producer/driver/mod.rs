@@ -248,7 +248,7 @@ impl Driver {
 
     /// Returns how long a partial batch stays open, or `None` to wait for a response. At high
     /// latency, partial batches are spaced evenly across the window, so that a record waits one
-    /// round trip instead of two (ADR 0040).
+    /// round trip instead of two.
     fn effective_linger(&self, slot: SlotId) -> Option<Duration> {
         let options = &self.shared.options;
         if self.core.is_idle(slot) {

@@ -361,7 +361,8 @@ async fn vote_from_a_restored_live_snapshot_does_not_lose_acknowledged_records()
 
 #[apply(scenario!)]
 async fn a_move_waits_for_damage_on_all_replicas_until_it_is_trimmed() {
-    use timberline_client::{Client, ClientOptions, TrimTarget};
+    use timberline_client::v1::TrimPartition;
+    use timberline_client::{Client, ClientOptions};
 
     let mut cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 1, 3).await;
@@ -397,7 +398,7 @@ async fn a_move_waits_for_damage_on_all_replicas_until_it_is_trimmed() {
         message.contains("damaged").then_some(())
     })
     .await;
-    let damaged = [TrimTarget {
+    let damaged = [TrimPartition {
         partition: 0,
         before_offset: Some(11),
     }];

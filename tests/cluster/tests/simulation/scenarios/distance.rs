@@ -72,7 +72,7 @@ async fn take_point(cluster: &Cluster, admin: &Admin) -> f64 {
     let before = failures().await;
     admin.create_restore_point(false, false).await.unwrap();
     assert_eq!(failures().await, before);
-    let controller = admin.cluster_info().await.unwrap().cluster.controller_id;
+    let controller = admin.cluster_info().await.unwrap().cluster().controller_id;
     let controller = cluster.at(controller.unwrap());
     metric(controller, "timberline_backup_pause_seconds").await
 }

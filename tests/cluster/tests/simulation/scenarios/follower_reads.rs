@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use timberline_client::{Client, ClientOptions, TrimTarget};
+use timberline_client::v1::TrimPartition;
+use timberline_client::{Client, ClientOptions};
 use timberline_kafka::Code;
 use timberline_kafka::messages::api_versions;
 use timberline_proto::error::{ApiError, Reason};
@@ -324,7 +325,7 @@ async fn a_kafka_consumer_outside_the_log_is_not_redirected() {
     }
     let options = ClientOptions::default().bootstrap(cluster.addresses());
     let client = Client::connect(options).await.unwrap();
-    let target = [TrimTarget {
+    let target = [TrimPartition {
         partition: 0,
         before_offset: Some(10),
     }];

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::TryStreamExt;
+use timberline_client::v1::{MissingOriginal, TrimPartition};
 use timberline_client::*;
 use timberline_runtime::sync::Mutex;
 use timberline_test_cluster::simulation::elapsed;
@@ -350,7 +351,7 @@ async fn dead_letters_return_to_their_group_alone_once_and_across_a_restart() {
         .unwrap()
         .await
         .unwrap();
-    let first = TrimTarget {
+    let first = TrimPartition {
         partition: 0,
         before_offset: Some(1),
     };

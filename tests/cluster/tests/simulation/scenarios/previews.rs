@@ -86,7 +86,9 @@ async fn changes_that_affect_a_queue_or_its_records_have_warnings() {
             .await
             .unwrap()
             .warnings
-            .concat();
+            .iter()
+            .map(ToString::to_string)
+            .collect::<String>();
         assert!(
             expected.map_or(warnings.is_empty(), |part| warnings.contains(part)),
             "{change:?}: {warnings}"

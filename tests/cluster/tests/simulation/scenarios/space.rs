@@ -1,7 +1,8 @@
 //! Disks of limited size: rejected records, placement and replication factors.
 
 use timberline_broker::config::Span;
-use timberline_client::{Admin, Client, ClientOptions, Reason, TrimTarget};
+use timberline_client::v1::TrimPartition;
+use timberline_client::{Admin, Client, ClientOptions, Reason};
 use timberline_proto::error::ApiError;
 use timberline_test_cluster::*;
 
@@ -58,7 +59,7 @@ async fn a_trim_frees_a_follower_that_has_fallen_behind_on_a_full_disk() {
         .await;
     }
     cluster.in_sync("t", 2).await;
-    let everything = [TrimTarget {
+    let everything = [TrimPartition {
         partition: 0,
         before_offset: None,
     }];
@@ -171,7 +172,7 @@ async fn an_offline_broker_is_named_by_dry_runs_and_operations() {
         .unwrap();
     assert_eq!(admin.list_operations(true).await.unwrap().len(), 1);
     until("broker 4 is to get a replica", async || {
-        let topic = admin.describe_topic("single").await.ok()?.topic;
+        let topic = admin.describe_topic("single").await.ok()?.topic?;
         topic.partitions[0].adding.contains(&4).then_some(())
     })
     .await;
@@ -182,9 +183,9 @@ async fn an_offline_broker_is_named_by_dry_runs_and_operations() {
     })
     .await;
     let cancelled = admin.cancel_operation(&change.operation_id).await.unwrap();
-    assert_eq!(cancelled.state.as_str(), "cancelled");
+    assert_eq!(cancelled.state().as_str(), "cancelled");
     until("the earlier factor", async || {
-        let topic = admin.describe_topic("single").await.ok()?.topic;
+        let topic = admin.describe_topic("single").await.ok()?.topic?;
         let partition = &topic.partitions[0];
         (topic.replication_factor == 1
             && partition.replicas.len() == 1
@@ -198,7 +199,7 @@ async fn an_offline_broker_is_named_by_dry_runs_and_operations() {
         "{error}"
     );
     let plan = admin.balance(true).await.unwrap();
-    assert_eq!(plan.obstacle.as_deref(), Some("broker 4 is offline"));
+    assert_eq!(plan.obstacle, "broker 4 is offline");
     let balance = async || {
         admin
             .balance(false)
@@ -231,10 +232,16 @@ async fn lowering_the_replication_factor_outlasts_the_controller() {
     cluster.at_mut(controller).crash(true).await;
     until("the end of the operation", async || {
         let listed = admin.list_operations(true).await.ok()?;
-        (listed.first()?.state.as_str() == "done").then_some(())
+        (listed.first()?.state().as_str() == "done").then_some(())
     })
     .await;
-    let partitions = admin.describe_topic("t").await.unwrap().topic.partitions;
+    let partitions = admin
+        .describe_topic("t")
+        .await
+        .unwrap()
+        .topic()
+        .partitions
+        .clone();
     assert!(
         partitions
             .iter()

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use timberline_broker::config::ByteSize;
-use timberline_client::{
-    Client, ClientOptions, ConfigChange, ProducerOptions, ProducerRecord, TrimTarget,
-};
+use timberline_client::v1::TrimPartition;
+use timberline_client::{Client, ClientOptions, ConfigChange, ProducerOptions, ProducerRecord};
 use timberline_test_cluster::{Cluster, Member, once, put, simulation, until};
 
 const VALUE_BYTES: u64 = 128 << 10;
@@ -31,12 +30,12 @@ async fn trim_after_failover(before_offset: Option<i64>) {
     for member in cluster.up() {
         simulation::change(member.host(), |host| host.sync_delay_ms = 300);
     }
-    let target = [TrimTarget {
+    let target = [TrimPartition {
         partition: 0,
         before_offset,
     }];
     let outcome = admin.trim("t", &target, false).await.unwrap();
-    assert_eq!(outcome[0].result, Ok(3));
+    assert_eq!(outcome[0].result(), Ok(3));
 }
 
 #[apply(scenario!)]
@@ -62,12 +61,12 @@ async fn a_trim_that_is_repeated_after_a_restart_is_committed_again() {
     }
     let options = ClientOptions::default().bootstrap(cluster.addresses());
     let admin = Client::connect(options).await.unwrap().admin();
-    let target = [TrimTarget {
+    let target = [TrimPartition {
         partition: 0,
         before_offset: Some(2),
     }];
     assert_eq!(
-        admin.trim("t", &target, false).await.unwrap()[0].result,
+        admin.trim("t", &target, false).await.unwrap()[0].result(),
         Ok(2)
     );
     for id in 1..=3 {
@@ -82,7 +81,7 @@ async fn a_trim_that_is_repeated_after_a_restart_is_committed_again() {
     for needs_entry in [true, false] {
         let before = size().await;
         assert_eq!(
-            admin.trim("t", &target, false).await.unwrap()[0].result,
+            admin.trim("t", &target, false).await.unwrap()[0].result(),
             Ok(2)
         );
         assert_eq!(size().await > before, needs_entry);
@@ -120,12 +119,12 @@ async fn trim_during_transfer(is_abandoned: bool) {
         (size_on_disk(cluster.at(follower), &topic) > VALUE_BYTES).then_some(())
     })
     .await;
-    let everything = [TrimTarget {
+    let everything = [TrimPartition {
         partition: 0,
         before_offset: None,
     }];
     let outcome = admin.trim("t", &everything, false).await.unwrap();
-    assert_eq!(outcome[0].result, Ok(32));
+    assert_eq!(outcome[0].result(), Ok(32));
     if is_abandoned {
         cluster.at_mut(follower).crash(false).await;
     }

@@ -241,7 +241,7 @@ impl Context {
             self.client.metadata(name).await
         })
         .await;
-        let id = found.topic_id.to_string().parse().unwrap();
+        let id = found.id().to_string().parse().unwrap();
         self.topic_ids.borrow_mut().insert(name.to_owned(), id);
     }
 

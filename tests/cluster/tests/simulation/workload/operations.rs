@@ -1,6 +1,7 @@
 //! Runs long operations during the faults, and checks the goal of each one that ends as done.
 
-use timberline_client::{Admin, Operation, OperationKind, OperationState, TopicInfo};
+use timberline_client::v1::{Operation, OperationKind, OperationState};
+use timberline_client::{Admin, TopicInfo};
 
 use super::context::{Context, Feature, ensure, retry};
 use super::events::TOPIC;
@@ -80,7 +81,7 @@ async fn change_factor(admin: &Admin, factor: usize) -> Option<Vec<TopicInfo>> {
     .await;
     let own = listed
         .into_iter()
-        .rfind(|operation| operation.kind == OperationKind::ReplicationFactor);
+        .rfind(|operation| operation.kind() == OperationKind::ReplicationFactor);
     outcome(admin, own.unwrap()).await
 }
 
@@ -88,10 +89,10 @@ async fn change_factor(admin: &Admin, factor: usize) -> Option<Vec<TopicInfo>> {
 async fn outcome(admin: &Admin, operation: Operation) -> Option<Vec<TopicInfo>> {
     let ended = retry("an operation ends", async || {
         let now = admin.operation(&operation.operation_id).await?;
-        ensure(now.state != OperationState::Running, &now).map(|()| now)
+        ensure(now.state() != OperationState::Running, &now).map(|()| now)
     })
     .await;
     tracing::info!(?ended, "an operation has ended");
     let topics = retry("topics are listed", async || admin.list_topics(true).await).await;
-    (ended.state == OperationState::Done).then_some(topics)
+    (ended.state() == OperationState::Done).then_some(topics)
 }

@@ -102,7 +102,7 @@ pub(super) async fn run(context: &Context) {
         "each rejected job has one dead letter"
     );
     assert_eq!(
-        (counts.accepted, counts.dead_lettered),
+        (counts.totals().accepted, counts.totals().dead_lettered),
         (valid.len() as i64, invalid.len() as i64),
         "{counts:?}"
     );

@@ -4,10 +4,10 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use rand::seq::IndexedRandom;
-use timberline_client::{
-    Client, ClusterRestore, OperationKind, OperationState, Position, Reason, RestorePoint,
-    TopicRestore,
+use timberline_client::v1::{
+    OperationKind, OperationState, RestoreClusterRequest, RestorePoint, RestoreTopicRequest,
 };
+use timberline_client::{Client, Position, Reason};
 use timberline_test_cluster::simulation::elapsed;
 
 use super::context::{Attempt, Context, Feature, ensure, pause, retry};
@@ -49,9 +49,9 @@ pub(super) async fn run(context: &Context) {
         restore_cluster(context, chosen),
         retry("the restore is done", async || {
             let mut operations = context.admin.list_operations(true).await?;
-            operations.retain(|operation| operation.kind == OperationKind::Restore);
+            operations.retain(|operation| operation.kind() == OperationKind::Restore);
             ensure(
-                matches!(&operations[..], [only] if only.state == OperationState::Done),
+                matches!(&operations[..], [only] if only.state() == OperationState::Done),
                 &operations,
             )
         })
@@ -67,7 +67,7 @@ pub(super) async fn run(context: &Context) {
 }
 
 async fn restore_topic(context: &Context, (point, window): &Taken) {
-    let mut request = TopicRestore::new(events::TOPIC, "restored");
+    let mut request = RestoreTopicRequest::new(events::TOPIC, "restored");
     (request.number, request.download) = (Some(point.number), rand::random());
     retry("a topic is restored", async || {
         match context.admin.restore_topic(request.clone()).await {
@@ -86,7 +86,7 @@ async fn restore_cluster(context: &Context, (point, window): &Taken) {
     let mut cluster = super::cluster(1, &[Feature::Restores]);
     cluster.start_all().await;
     let target = Context::new(&cluster, Vec::new(), 1).await;
-    let mut request = ClusterRestore::new(&context.store);
+    let mut request = RestoreClusterRequest::new(&context.store);
     (request.number, request.force, request.download) = (Some(point.number), true, rand::random());
     retry("the cluster is restored", async || {
         target.admin.restore_cluster(request.clone()).await

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use futures::future::select_all;
-use timberline_client::{Position, TrimTarget};
+use timberline_client::Position;
+use timberline_client::v1::TrimPartition;
 use timberline_proto::v1::consumer_service_client::ConsumerServiceClient;
 use timberline_proto::v1::{ListOffsetsItem, ListOffsetsRequest, list_offsets_item::At};
 use timberline_test_cluster::{by_name, channel};
@@ -22,7 +23,7 @@ pub(super) async fn trim(
     topic: &str,
     before_offset: Option<i64>,
 ) -> Attempt<i64> {
-    let targets = [TrimTarget {
+    let targets = [TrimPartition {
         partition: 0,
         before_offset,
     }];
@@ -31,7 +32,7 @@ pub(super) async fn trim(
         .trim(topic, &targets, false)
         .await?
         .remove(0)
-        .result?)
+        .result()?)
 }
 
 /// Asks more often than a client would, to reach a new leader before it has committed an entry.

@@ -115,7 +115,7 @@ async fn discarding_the_points_frees_all_that_no_pin_keeps() {
     site.write("pinned", 6..12).await;
     site.point(false).await;
     site.admin.delete_topic("other", false).await.unwrap();
-    let all = [timberline_client::TrimTarget {
+    let all = [timberline_client::v1::TrimPartition {
         partition: 0,
         before_offset: None,
     }];
@@ -294,7 +294,7 @@ async fn a_pinned_point_survives_the_loss_of_its_root() {
         std::fs::remove_file(root).unwrap();
     }
     site.restart().await;
-    let all = [timberline_client::TrimTarget {
+    let all = [timberline_client::v1::TrimPartition {
         partition: 0,
         before_offset: None,
     }];
@@ -355,7 +355,7 @@ async fn an_object_that_fills_a_gap_completes_a_restore_and_stays_for_later_poin
         report.damage.is_empty().then_some(())
     })
     .await;
-    let all = [timberline_client::TrimTarget {
+    let all = [timberline_client::v1::TrimPartition {
         partition: 0,
         before_offset: None,
     }];
@@ -395,7 +395,8 @@ async fn turning_tiering_off_keeps_restored_records() {
 
 #[apply(scenario!)]
 async fn a_trim_of_restored_records_does_not_delete_later_evicted_ones() {
-    use timberline_client::{ConfigChange, TrimTarget};
+    use timberline_client::ConfigChange;
+    use timberline_client::v1::TrimPartition;
     let site = Site::start(1, |_| {}).await;
     let tiered = [
         ("remote.storage.enable", "true"),
@@ -418,7 +419,7 @@ async fn a_trim_of_restored_records_does_not_delete_later_evicted_ones() {
         ConfigChange::set("remote.log.delete.on.disable", "true"),
     ];
     site.admin.alter_config("copy", &off, false).await.unwrap();
-    let target = [TrimTarget {
+    let target = [TrimPartition {
         partition: 0,
         before_offset: Some(15),
     }];

@@ -2,7 +2,7 @@
 
 use super::*;
 
-async fn rejected(site: &Site, request: ClusterRestore, reason: Reason, text: &str) {
+async fn rejected(site: &Site, request: RestoreClusterRequest, reason: Reason, text: &str) {
     let error = site.admin.restore_cluster(request).await.unwrap_err();
     assert_eq!(error.reason(), Some(reason), "{error}");
     assert!(error.to_string().contains(text), "{error}");
@@ -23,7 +23,7 @@ async fn lost_source() -> Site {
 #[apply(scenario!)]
 async fn a_rejected_restore_changes_nothing() {
     let (source, target) = (lost_source().await, Site::start(1, |_| {}).await);
-    let with = |change: fn(&mut ClusterRestore)| {
+    let with = |change: fn(&mut RestoreClusterRequest)| {
         let mut request = source.request();
         change(&mut request);
         request
@@ -84,7 +84,7 @@ async fn a_rejected_restore_changes_nothing() {
 
 #[apply(scenario!)]
 async fn a_restore_adds_quotas_but_changes_none() {
-    let quota = |user: &str, bytes| timberline_client::Quota {
+    let quota = |user: &str, bytes| timberline_client::v1::Quota {
         user: Some(user.to_owned()),
         produce_bytes: Some(bytes),
         ..Default::default()
@@ -195,7 +195,7 @@ async fn points_continue_without_the_controller() {
     site.kill().await;
     let target = Site::start(1, |_| {}).await;
     let restore = target.admin.restore_cluster(site.request()).await.unwrap();
-    assert_eq!(restore.point, point);
+    assert_eq!(restore.point(), &point);
     target.check("t", 0..4).await;
 }
 

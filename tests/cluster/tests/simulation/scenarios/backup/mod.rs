@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 use timberline_broker::config::{BrokerConfig, Span};
+use timberline_client::v1::{RestoreClusterRequest, RestorePoint, RestoreTopicRequest};
 use timberline_client::{
-    Admin, Client, ClientOptions, ClusterRestore, ConfigChange, ConsumerOptions, DEAD_LETTER_TOPIC,
-    Isolation, NewTopic, Position, ProducerOptions, ProducerRecord, QueueOptions, Reason,
-    RestorePoint, TopicRestore, TransactionOptions,
+    Admin, Client, ClientOptions, ConfigChange, ConsumerOptions, DEAD_LETTER_TOPIC, Isolation,
+    NewTopic, Position, ProducerOptions, ProducerRecord, QueueOptions, Reason, TransactionOptions,
 };
 use timberline_test_cluster::*;
 
@@ -184,17 +184,17 @@ impl Site {
         self.admin = self.client.admin();
     }
 
-    fn request(&self) -> ClusterRestore {
-        let mut request = ClusterRestore::new(self.store().display().to_string());
+    fn request(&self) -> RestoreClusterRequest {
+        let mut request = RestoreClusterRequest::new(self.store().display().to_string());
         request.force = true;
         request
     }
 
     async fn restore_topic(&self, name: &str, new_name: &str, point: &RestorePoint) {
-        let mut request = TopicRestore::new(name, new_name);
+        let mut request = RestoreTopicRequest::new(name, new_name);
         request.at_ms = Some(point.time_ms);
         let restore = self.admin.restore_topic(request).await.unwrap();
-        assert_eq!(restore.point.number, point.number);
+        assert_eq!(restore.point().number, point.number);
     }
 
     async fn until_copied(&self) {
@@ -238,7 +238,7 @@ async fn a_cluster_of_another_size_restores_the_chosen_point_and_then_needs_no_s
     let (mut target, mut request) = (Site::start(1, |_| {}).await, source.request());
     request.at_ms = Some(point.time_ms);
     let restore = target.admin.restore_cluster(request.clone()).await.unwrap();
-    assert_eq!(restore.point, point);
+    assert_eq!(restore.point(), &point);
     assert_eq!(
         target.admin.restore_cluster(request).await.unwrap(),
         restore
@@ -475,7 +475,7 @@ async fn a_restored_queue_continues_where_the_point_left_it() {
     next(&worker).await.accept().await.unwrap();
     next(&worker).await.reject("invalid").await.unwrap();
     next(&worker).await.retry_in(Duration::ZERO).await.unwrap();
-    progress(&source.admin, |queue| queue.dead_lettered == 1).await;
+    progress(&source.admin, |queue| queue.totals().dead_lettered == 1).await;
     source.point(false).await;
     held.accept().await.unwrap();
     source.kill().await;
@@ -493,6 +493,9 @@ async fn a_restored_queue_continues_where_the_point_left_it() {
         record.reject("invalid").await.unwrap();
     }
     let queue = progress(&target.admin, |queue| queue.lag == Some(0)).await;
-    assert_eq!((queue.accepted, queue.dead_lettered), (1, 4));
+    assert_eq!(
+        (queue.totals().accepted, queue.totals().dead_lettered),
+        (1, 4)
+    );
     assert_eq!(target.read("dead").await.len(), 4);
 }

@@ -1,20 +1,24 @@
 //! Rollbacks, and the state of a restored cluster's topics, groups and producers.
 
 use timberline_broker::config::Maybe;
-use timberline_client::{PointChoice, ResetTarget, ResetTo, RestoreRequest, Rollback};
+use timberline_client::v1::RollBackClusterRequest;
+use timberline_client::{PointChoice, ResetTarget, ResetTo, RestoreRequest};
 
 use super::*;
 
 fn choice(point: &RestorePoint) -> PointChoice {
-    let mut choice = PointChoice::default();
-    choice.number = Some(point.number);
-    choice
+    PointChoice {
+        number: Some(point.number),
+        ..Default::default()
+    }
 }
 
 impl Site {
     async fn roll_back(&self, point: &RestorePoint) {
-        let mut rollback = Rollback::default();
-        rollback.point = choice(point);
+        let rollback = RollBackClusterRequest {
+            number: Some(point.number),
+            ..RollBackClusterRequest::default()
+        };
         self.admin.roll_back_cluster(rollback).await.unwrap();
         self.until_copied().await;
     }
@@ -59,7 +63,7 @@ async fn a_rollback_restores_topics_and_positions_and_can_be_undone() {
         .await
         .unwrap();
     next(&worker).await.accept().await.unwrap();
-    progress(&site.admin, |queue| queue.accepted == 1).await;
+    progress(&site.admin, |queue| queue.totals().accepted == 1).await;
     worker.close().await;
     let good = site.point(true).await;
     site.write("t", 12..20).await;
@@ -212,7 +216,7 @@ async fn a_redrive_finds_its_originals_after_a_rollback() {
         .await
         .unwrap();
     next(&worker).await.reject("invalid").await.unwrap();
-    progress(&site.admin, |queue| queue.dead_lettered == 1).await;
+    progress(&site.admin, |queue| queue.totals().dead_lettered == 1).await;
     worker.close().await;
     let point = site.point(true).await;
     site.roll_back(&point).await;
@@ -221,9 +225,9 @@ async fn a_redrive_finds_its_originals_after_a_rollback() {
     assert_eq!(redrive.unwrap().reopened, 1);
 }
 
-fn source_topic(source: &Site, new_name: &str) -> TopicRestore {
-    let mut request = TopicRestore::new("t", new_name);
-    request.url = Some(source.request().url);
+fn source_topic(source: &Site, new_name: &str) -> RestoreTopicRequest {
+    let mut request = RestoreTopicRequest::new("t", new_name);
+    request.url = source.request().url;
     request
 }
 
@@ -239,7 +243,7 @@ async fn a_point_has_the_positions_of_a_group_and_a_queue_in_a_restored_topic() 
         .await
         .unwrap();
     next(&worker).await.accept().await.unwrap();
-    progress(&site.admin, |queue| queue.accepted == 1).await;
+    progress(&site.admin, |queue| queue.totals().accepted == 1).await;
     let point = site.point(false).await;
     site.seek(6).await;
     site.restore_topic("t", "copy", &point).await;
@@ -298,9 +302,8 @@ async fn a_restore_keeps_inherited_retention_and_says_what_differs() {
     source.kill().await;
     let (target, mut request) = (Site::start(1, |_| {}).await, source.request());
     request.download = true;
-    let plan = target
-        .admin
-        .plan_restore(&RestoreRequest::Cluster(request.clone()));
+    let restore = RestoreRequest::Cluster(request.clone());
+    let plan = target.admin.plan_restore(&restore);
     let notes = plan.await.unwrap().notes.join("\n");
     assert!(
         notes.contains("retention.ms=-1") && notes.contains("t (3 to 1)"),
@@ -334,7 +337,7 @@ async fn compaction_is_refused_while_restored_records_are_only_in_the_store() {
     site.admin.alter_config("copy", &both, false).await.unwrap();
     set("copy", "compact").await.unwrap_err();
     set("t", "compact").await.unwrap();
-    let all = [timberline_client::TrimTarget {
+    let all = [timberline_client::v1::TrimPartition {
         partition: 0,
         before_offset: None,
     }];

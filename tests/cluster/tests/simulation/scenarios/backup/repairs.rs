@@ -263,7 +263,7 @@ async fn a_lost_pack_affects_only_the_topics_that_it_has() {
     }
     let error = site
         .admin
-        .restore_topic(TopicRestore::new("one", "lost"))
+        .restore_topic(RestoreTopicRequest::new("one", "lost"))
         .await
         .unwrap_err();
     assert!(error.to_string().contains(".pack"), "{error}");

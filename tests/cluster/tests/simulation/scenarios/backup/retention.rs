@@ -1,6 +1,6 @@
 //! Backup does not change which records a topic retains.
 
-use timberline_client::TrimTarget;
+use timberline_client::v1::TrimPartition;
 
 use super::*;
 
@@ -32,7 +32,7 @@ async fn a_trim_deletes_only_the_records_before_its_offset() {
     for from in (0..42).step_by(6) {
         site.write_and_upload("t", from).await;
     }
-    let first = [TrimTarget {
+    let first = [TrimPartition {
         partition: 0,
         before_offset: Some(1),
     }];

@@ -2,13 +2,14 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use timberline_client::{RestorePoints, RestoreRequest};
+use timberline_client::RestoreRequest;
+use timberline_client::v1::ListRestorePointsResponse;
 
 use super::*;
 
-fn damage_of<'a>(listed: &'a RestorePoints, point: &RestorePoint) -> Option<&'a str> {
+fn damage_of<'a>(listed: &'a ListRestorePointsResponse, point: &RestorePoint) -> Option<&'a str> {
     let point = listed.points.iter().find(|at| at.number == point.number)?;
-    point.damage.as_deref()
+    point.is_damaged().then_some(&point.damage)
 }
 
 impl Site {
@@ -21,18 +22,18 @@ impl Site {
 
     pub(super) async fn until_listed(
         &self,
-        holds: impl Fn(&RestorePoints) -> bool,
-    ) -> RestorePoints {
+        holds: impl Fn(&ListRestorePointsResponse) -> bool,
+    ) -> ListRestorePointsResponse {
         let listed = async || self.admin.list_restore_points().await.ok().filter(&holds);
         until("the points are listed as expected", listed).await
     }
 
     /// Waits until the point is reported as damaged, and a later one as verified.
     async fn until_replaced(&self, point: &RestorePoint) -> RestorePoint {
-        let is_replaced = |listed: &RestorePoints| {
+        let is_replaced = |listed: &ListRestorePointsResponse| {
             let newest = listed.points.last().unwrap();
             damage_of(listed, point).is_some()
-                && newest.damage.is_none()
+                && newest.damage.is_empty()
                 && newest.verified_ms.is_some()
         };
         self.until_listed(is_replaced).await.points.pop().unwrap()
@@ -82,12 +83,13 @@ async fn corruption_that_a_deep_check_finds_stays_reported_until_the_object_is_p
     assert_eq!(report.unwrap().damage.len(), 1);
 
     let repaired = site.until_replaced(&point).await;
-    let is_later =
-        |listed: &RestorePoints| listed.points.last().unwrap().verified_ms > repaired.verified_ms;
+    let is_later = |listed: &ListRestorePointsResponse| {
+        listed.points.last().unwrap().verified_ms > repaired.verified_ms
+    };
     assert!(damage_of(&site.until_listed(is_later).await, &point).is_some());
     site.until_warning("the pinned restore point", true).await;
     std::fs::write(&path, intact).unwrap();
-    site.until_listed(|listed| listed.points.iter().all(|point| point.damage.is_none()))
+    site.until_listed(|listed| listed.points.iter().all(|point| point.damage.is_empty()))
         .await;
     site.until_warning("the pinned restore point", false).await;
 }
@@ -105,7 +107,7 @@ async fn a_point_without_evicted_records_does_not_count() {
     site.point(false).await;
     std::fs::remove_file(site.objects(".seg").remove(0)).unwrap();
     site.until_warning("the newest restore point", true).await;
-    let later = async || site.point(false).await.damage.map(drop);
+    let later = async || site.point(false).await.is_damaged().then_some(());
     until("a new point is damaged from the start", later).await;
     let (_, metrics) = site.cluster.at(1).http("/metrics").await;
     assert!(!metrics.contains("timberline_backup_damaged_points 0\n"));
@@ -147,7 +149,7 @@ async fn a_new_point_inherits_the_corruption_of_every_topic() {
     site.kill().await;
     site.restart().await;
     site.admin.delete_topic("a", false).await.unwrap();
-    assert!(site.point(false).await.damage.is_some());
+    assert!(site.point(false).await.is_damaged());
 }
 
 #[apply(scenario!)]
@@ -183,25 +185,24 @@ async fn a_copy_of_the_store_that_lags_restores_its_newest_complete_point() {
 
     let (target, mut named) = (Site::start(1, |_| {}).await, source.request());
     named.number = Some(newest.number);
-    let plan = target.admin.plan_restore(&RestoreRequest::Cluster(named));
+    let named = RestoreRequest::Cluster(named);
+    let plan = target.admin.plan_restore(&named);
     assert!(plan.await.unwrap().notes[0].contains("is incomplete"));
-    let plan = target
-        .admin
-        .plan_restore(&RestoreRequest::Cluster(source.request()));
-    let plan = plan.await.unwrap();
+    let newest = RestoreRequest::Cluster(source.request());
+    let plan = target.admin.plan_restore(&newest).await.unwrap();
     assert!(
         plan.notes[0].contains("is the newest complete one"),
         "{plan:?}"
     );
     assert_eq!(
-        (plan.point.number, plan.topics[0].offsets),
+        (plan.point().number, plan.topics[0].offsets),
         (complete.number, 10)
     );
     assert_eq!(target.admin.list_topics(false).await.unwrap(), []);
     // A repeated command would choose the same point.
     for _ in 0..2 {
         let restore = target.admin.restore_cluster(source.request()).await;
-        assert_eq!(restore.unwrap().point.number, complete.number);
+        assert_eq!(restore.unwrap().point().number, complete.number);
     }
     target.check("t", 0..10).await;
 }

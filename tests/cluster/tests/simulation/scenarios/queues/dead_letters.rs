@@ -1,6 +1,7 @@
 //! Dead letters and redrives.
 
-use timberline_client::{DEAD_LETTER_TOPIC, MissingOriginal};
+use timberline_client::DEAD_LETTER_TOPIC;
+use timberline_client::v1::MissingOriginal;
 
 use super::*;
 
@@ -12,7 +13,7 @@ impl Site {
         for _ in 0..count {
             next(worker).await.reject("invalid").await.unwrap();
         }
-        progress(&self.admin, |queue| queue.dead_lettered == total).await;
+        progress(&self.admin, |queue| queue.totals().dead_lettered == total).await;
     }
 }
 
@@ -62,13 +63,7 @@ async fn a_redrive_does_not_reopen_another_record_at_the_same_offset() {
     site.write(&["a"]).await;
     let worker = site.worker().await;
     site.reject(&worker, 1, 1).await;
-    let topic_id = site
-        .client
-        .metadata("t")
-        .await
-        .unwrap()
-        .topic_id
-        .to_string();
+    let topic_id = site.client.metadata("t").await.unwrap().id().to_string();
     let origin = [
         ("group", "q"),
         ("topic", "t"),
@@ -128,12 +123,12 @@ async fn dead_letters_wait_for_their_topic_without_blocking_other_records() {
     site.reject(&worker, 1, 0).await;
     accept(&worker, "b", 1).await;
     worker.close().await;
-    let queue = progress(&site.admin, |queue| queue.problem.is_some()).await;
+    let queue = progress(&site.admin, |queue| !queue.problem.is_empty()).await;
     assert_eq!((queue.dead_letters_pending, queue.lag), (1, Some(1)));
     // The new leader has no worker, and must still copy the record.
     transfer(&site.cluster, "t", site.leader().await % 3 + 1).await;
     site.cluster.topic("dead", 1, 3).await;
-    progress(&site.admin, |queue| queue.dead_lettered == 1).await;
+    progress(&site.admin, |queue| queue.totals().dead_lettered == 1).await;
     assert_eq!(site.cluster.read("dead", 0).await, [(0, "a".to_owned())]);
 }
 
@@ -159,6 +154,7 @@ async fn forwarding_copies_once_with_a_crash_at_every_step() {
     assert_eq!(
         progress(&admin, |queue| queue.lag == Some(0))
             .await
+            .totals()
             .dead_lettered,
         6
     );

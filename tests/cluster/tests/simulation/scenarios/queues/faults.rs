@@ -25,6 +25,7 @@ async fn failover_keeps_confirmed_acknowledgements_and_fails_others() {
     assert_eq!(
         progress(&site.admin, |queue| queue.lag == Some(0))
             .await
+            .totals()
             .accepted,
         3
     );
@@ -53,10 +54,7 @@ async fn key_order_and_retry_times_survive_failover() {
     accept(&worker, "b2", 1).await;
     site.send([keyed(("c", "c1"))]).await;
     accept(&worker, "c1", 1).await;
-    let queue = progress(&site.admin, |queue| {
-        queue.limit.as_deref() == Some("key_order")
-    })
-    .await;
+    let queue = progress(&site.admin, |queue| queue.limit == "key_order").await;
     assert_eq!((queue.retrying, queue.lag), (1, Some(2)));
 }
 
@@ -77,8 +75,8 @@ async fn stopping_a_broker_does_not_fail_the_attempts_in_progress() {
         acknowledge(site.cluster.at(1), &receipt, AcknowledgeType::Accept).await,
         None
     );
-    let queue = progress(&site.client.admin(), |queue| queue.accepted == 1).await;
-    assert_eq!((queue.dropped, queue.lag), (0, Some(1)));
+    let queue = progress(&site.client.admin(), |queue| queue.totals().accepted == 1).await;
+    assert_eq!((queue.totals().dropped, queue.lag), (0, Some(1)));
 }
 
 #[apply(scenario!)]
@@ -183,8 +181,10 @@ async fn a_record_damaged_at_the_running_leader_is_repaired_and_delivered() {
     let site = Site::start(3, &[]).await;
     site.write(&["first", "NEEDLE", "last"]).await;
     let leader = site.cluster.at(site.leader().await);
-    let topic = site.admin.describe_topic("t").await.unwrap().topic;
-    let path = segments(&leader.disk, &topic.topic_id.0, 0).pop().unwrap();
+    let topic = site.admin.describe_topic("t").await.unwrap();
+    let path = segments(&leader.disk, &topic.topic().id().0, 0)
+        .pop()
+        .unwrap();
     let at = until("the record is in the segment", async || {
         let bytes = leader.disk.raw(&path).unwrap();
         bytes.windows(6).position(|window| window == b"NEEDLE")

@@ -9,10 +9,10 @@ mod maintenance;
 use std::time::Duration;
 
 use bytes::Bytes;
+use timberline_client::v1::{QueuePartition, TrimPartition};
 use timberline_client::{
     Admin, Client, ClientOptions, ConfigChange, ProducerOptions, ProducerRecord, QueueConsumer,
-    QueueOptions, QueuePartition, QueueRecord, Reason, ResetTarget, ResetTo, TransactionOptions,
-    TrimTarget,
+    QueueOptions, QueueRecord, Reason, ResetTarget, ResetTo, TransactionOptions,
 };
 use timberline_proto::error::ApiError;
 use timberline_proto::v1::queue_service_client::QueueServiceClient;
@@ -155,7 +155,7 @@ impl Site {
     }
 
     async fn trim(&self, offset: i64) {
-        let targets = [TrimTarget {
+        let targets = [TrimPartition {
             partition: 0,
             before_offset: Some(offset),
         }];
@@ -222,9 +222,9 @@ async fn queue_state_outlives_all_its_records() {
     site.cluster.at_mut(1).crash(true).await;
     site.cluster.start_all().await;
     site.client = connect(&site.cluster).await;
-    let queue = progress(&site.client.admin(), |queue| queue.lost == 2).await;
+    let queue = progress(&site.client.admin(), |queue| queue.totals().lost == 2).await;
     assert_eq!(
-        (queue.start_offset, queue.accepted, queue.lag),
+        (queue.start_offset, queue.totals().accepted, queue.lag),
         (3, 1, Some(0))
     );
     site.write(&["d"]).await;
@@ -253,7 +253,10 @@ async fn markers_and_aborted_records_leave_no_lag() {
     }
     accept(&worker, "committed", 1).await;
     let queue = progress(&site.admin, |queue| queue.start_offset == 6).await;
-    assert_eq!((queue.lag, queue.accepted, queue.skipped), (Some(0), 1, 5));
+    assert_eq!(
+        (queue.lag, queue.totals().accepted, queue.totals().skipped),
+        (Some(0), 1, 5)
+    );
 }
 
 #[apply(scenario!)]
@@ -278,7 +281,7 @@ async fn a_recreated_topic_inherits_no_state() {
     let worker = site.worker().await;
     accept(&worker, "c", 1).await;
     accept(&worker, "d", 1).await;
-    assert_eq!(progress(&site.admin, |_| true).await.accepted, 2);
+    assert_eq!(progress(&site.admin, |_| true).await.totals().accepted, 2);
 }
 
 #[apply(scenario!)]
@@ -369,7 +372,10 @@ async fn records_that_no_worker_has_seen_are_counted_in_new_partitions_and_topic
     };
     site.write(&["b", "c", "d"]).await;
     site.trim(1).await;
-    progress(&site.admin, |queue| (queue.lost, queue.lag) == (1, Some(2))).await;
+    progress(&site.admin, |queue| {
+        (queue.totals().lost, queue.lag) == (1, Some(2))
+    })
+    .await;
 }
 
 #[apply(scenario!)]

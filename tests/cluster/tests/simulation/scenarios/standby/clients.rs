@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use timberline_client::v1::{FailOverRequest, RoleState};
 use timberline_client::{
-    Client, ClientOptions, ConsumerOptions, DELIVER_AT_HEADER, Failover, GroupOptions, NewTopic,
-    Position, ProducerOptions, ProducerRecord, RoleState,
+    Client, ClientOptions, ConsumerOptions, DELIVER_AT_HEADER, GroupOptions, NewTopic, Position,
+    ProducerOptions, ProducerRecord,
 };
 use timberline_kafka::messages::metadata;
 use timberline_test_cluster::*;
@@ -102,7 +103,10 @@ async fn a_failover_uses_no_offset_again_and_its_clients_continue() {
         assert_eq!(consumer.recv().await.unwrap().value.unwrap(), expected);
     }
     old.crash().await;
-    new.admin.fail_over(Failover::default()).await.unwrap();
+    new.admin
+        .fail_over(FailOverRequest::default())
+        .await
+        .unwrap();
     assert_eq!(send("next").await.unwrap().offset, 4_000_000_000);
     assert_eq!(consumer.recv().await.unwrap().value.unwrap(), "next");
     assert_eq!(

@@ -7,9 +7,9 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use timberline_client::v1::{FailOverRequest, RoleState};
 use timberline_client::{
-    Admin, Client, Failover, NewTopic, ProducerOptions, ProducerRecord, RoleState,
-    TransactionOptions,
+    Admin, Client, NewTopic, ProducerOptions, ProducerRecord, TransactionOptions,
 };
 use timberline_test_cluster::simulation::{self, elapsed};
 use timberline_test_cluster::*;
@@ -117,9 +117,9 @@ async fn switch_over(primary: &Admin) {
 async fn reported_loss(standby: &Admin) -> Duration {
     until("the standby reports its loss", async || {
         let (asked_at, role) = (elapsed(), standby.describe_role().await.ok()?);
-        match role.state {
+        match role.state() {
             RoleState::Primary => Some(Duration::MAX),
-            _ => Some(asked_at.saturating_sub(role.loss?)),
+            _ => Some(asked_at.saturating_sub(Duration::from_millis(role.loss_ms?.unsigned_abs()))),
         }
     })
     .await
@@ -127,9 +127,9 @@ async fn reported_loss(standby: &Admin) -> Duration {
 
 async fn fail_over(standby: &Admin) {
     let promote = async || {
-        let _ = standby.fail_over(Failover::default()).await;
+        let _ = standby.fail_over(FailOverRequest::default()).await;
         let role = standby.describe_role().await.ok()?;
-        (role.state == RoleState::Primary).then_some(())
+        (role.state() == RoleState::Primary).then_some(())
     };
     until("the standby is promoted", promote).await;
 }
@@ -139,7 +139,7 @@ async fn settle(regions: &[Region; 2]) -> usize {
     let primary = until("the roles are settled", async || {
         let mut states = Vec::new();
         for region in regions {
-            states.push(region.admin.describe_role().await.ok()?.state);
+            states.push(region.admin.describe_role().await.ok()?.state());
         }
         let primary = states.iter().position(|at| *at == RoleState::Primary)?;
         (states[1 - primary] == RoleState::Standby).then_some(primary)

@@ -7,10 +7,10 @@ mod stores;
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use timberline_client::{
-    Acl, AclOperation, AclResource, DELIVER_AT_HEADER, Failover, NewTopic, ProducerRecord, Reason,
-    RoleState, TopicRestore, TransactionOptions,
+use timberline_client::v1::{
+    Acl, AclOperation, AclResource, FailOverRequest, RestoreTopicRequest, RoleState,
 };
+use timberline_client::{DELIVER_AT_HEADER, NewTopic, ProducerRecord, Reason, TransactionOptions};
 use timberline_test_cluster::*;
 use tokio::time::sleep;
 
@@ -59,7 +59,7 @@ async fn a_standby_refuses_writes_and_mistaken_requests() {
     assert_eq!(reason(standby.admin.create_topic(topic).await), wrong);
     assert_eq!(reason(standby.admin.switch_over(MINUTE).await), wrong);
     assert_eq!(
-        reason(primary.admin.fail_over(Failover::default()).await),
+        reason(primary.admin.fail_over(FailOverRequest::default()).await),
         wrong
     );
     assert_eq!(reason(primary.admin.discard_restore_points().await), wrong);
@@ -93,15 +93,7 @@ async fn a_switchover_and_its_return_carry_records_offsets_and_acls() {
         .create_topic(NewTopic::new("t", 1))
         .await
         .unwrap();
-    let acl = |user: &str| Acl {
-        resource: AclResource::Topic,
-        name: "t".to_owned(),
-        prefix: false,
-        user: user.to_owned(),
-        host: "*".to_owned(),
-        operation: AclOperation::Read,
-        deny: false,
-    };
+    let acl = |user: &str| Acl::allow(user, AclOperation::Read, AclResource::Topic, "t");
     first
         .admin
         .clone()
@@ -144,7 +136,7 @@ async fn a_switchover_and_its_return_carry_records_offsets_and_acls() {
     assert_eq!(replaced.saved_point, None);
     assert_read_only(&first).await;
     let repeated = first.admin.switch_over(MINUTE).await.unwrap();
-    assert_eq!(repeated.state, RoleState::Standby);
+    assert_eq!(repeated.state(), RoleState::Standby);
     assert_eq!(second.read("t", 0).await, ["a"]);
 
     write(&second, "b").await;
@@ -168,7 +160,7 @@ async fn a_switchover_and_its_return_carry_records_offsets_and_acls() {
     let listed = first.admin.list_transactions("", None).await.unwrap();
     assert_eq!((listed.transactions.len(), listed.errors.len()), (1, 0));
     assert_eq!(second.read("due", 0).await, ["x"]);
-    let mut restore = TopicRestore::new("t", "earlier");
+    let mut restore = RestoreTopicRequest::new("t", "earlier");
     restore.at_ms = Some(now_ms());
     second.admin.switch_over(MINUTE).await.unwrap();
     second.until_state(RoleState::Standby).await;
@@ -205,7 +197,7 @@ async fn a_switchover_to_a_standby_that_is_behind_leaves_the_primary_writable() 
         .unwrap();
     write(&primary, "meanwhile").await;
     let resumed = primary.until_state(RoleState::Primary).await;
-    assert!(resumed.cancellation.is_some());
+    assert!(!resumed.cancellation.is_empty());
     write(&primary, "b").await;
 
     // The point that the standby would continue from outlasts the retention.
@@ -220,7 +212,7 @@ async fn a_switchover_to_a_standby_that_is_behind_leaves_the_primary_writable() 
     primary.lag_ms.set(Some(0));
     assert_eq!(
         standby.until_ready(RoleState::Standby).await.cancellation,
-        None
+        ""
     );
     assert_eq!(primary.read("t", 0).await, ["a", "meanwhile", "b"]);
 }
@@ -234,13 +226,23 @@ async fn an_isolated_primary_waits_after_a_restart_and_keeps_its_last_records() 
     old.lag_ms.set(None);
     new.lag_ms.set(None);
     write(&old, "before").await;
-    let mut dry_run = Failover::default();
-    dry_run.validate_only = true;
+    let dry_run = FailOverRequest {
+        validate_only: true,
+        ..Default::default()
+    };
     new.admin.fail_over(dry_run).await.unwrap();
     new.until_state(RoleState::Standby).await;
-    let promoted = new.admin.fail_over(Failover::default()).await.unwrap();
-    let repeated = new.admin.fail_over(Failover::default()).await.unwrap();
-    assert_eq!(repeated.point.number, promoted.point.number);
+    let promoted = new
+        .admin
+        .fail_over(FailOverRequest::default())
+        .await
+        .unwrap();
+    let repeated = new
+        .admin
+        .fail_over(FailOverRequest::default())
+        .await
+        .unwrap();
+    assert_eq!(repeated.point().number, promoted.point().number);
     assert_eq!(new.read("t", 0).await, ["copied"]);
 
     sleep(Duration::from_secs(30)).await;
@@ -275,15 +277,9 @@ async fn an_isolated_primary_waits_after_a_restart_and_keeps_its_last_records() 
     let saved = stopped.saved_point.unwrap().number;
     let numbers = Vec::from_iter(points.iter().map(|point| point.number));
     assert_eq!(numbers, [saved]);
-    assert!(
-        points[0]
-            .pin_reason
-            .as_ref()
-            .unwrap()
-            .contains("did not copy")
-    );
-    let mut restore = TopicRestore::new("t", "lost");
-    (restore.url, restore.number) = (Some(stopped.url), Some(saved));
+    assert!(points[0].pin_reason.contains("did not copy"));
+    let mut restore = RestoreTopicRequest::new("t", "lost");
+    (restore.url, restore.number) = (stopped.url, Some(saved));
     new.admin.restore_topic(restore).await.unwrap();
     assert_eq!(new.read("lost", 0).await, ["copied", "before", "after"]);
 }
@@ -335,7 +331,10 @@ async fn a_failover_reads_compacted_topics_from_the_cache() {
     // The cache is cleaned up meanwhile.
     sleep(Duration::from_secs(20)).await;
     assert!(old.corrupt_segments() > 0);
-    new.admin.fail_over(Failover::default()).await.unwrap();
+    new.admin
+        .fail_over(FailOverRequest::default())
+        .await
+        .unwrap();
     assert!(new.read("t", 0).await == values);
 }
 
@@ -345,7 +344,10 @@ async fn a_replaced_primary_acknowledges_nothing_when_it_starts() {
     old.admin.create_topic(NewTopic::new("t", 1)).await.unwrap();
     catch_up(&old, &new).await;
     old.crash().await;
-    new.admin.fail_over(Failover::default()).await.unwrap();
+    new.admin
+        .fail_over(FailOverRequest::default())
+        .await
+        .unwrap();
     sleep(Duration::from_secs(2)).await;
     old.cluster.start_all().await;
     for _ in 0..100 {

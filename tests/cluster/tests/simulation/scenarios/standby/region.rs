@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 use timberline_broker::config::Span;
+use timberline_client::v1::{RoleState, RoleStatus};
 use timberline_client::{
     Admin, Client, ClientOptions, ConsumerOptions, Isolation, Position, ProducerOptions,
-    ProducerRecord, RoleState, RoleStatus,
+    ProducerRecord,
 };
 use timberline_test_cluster::simulation::elapsed;
 use timberline_test_cluster::*;
@@ -187,7 +188,7 @@ impl Region {
     pub(super) async fn until_state(&self, state: RoleState) -> RoleStatus {
         until(&format!("the cluster is {state:?}"), async || {
             let status = self.admin.describe_role().await.ok()?;
-            (status.state == state).then_some(status)
+            (status.state() == state).then_some(status)
         })
         .await
     }
@@ -197,7 +198,7 @@ impl Region {
         until(&format!("the cluster is a ready {state:?}"), async || {
             let status = self.admin.describe_role().await.ok()?;
             tracing::debug!(?status, "waiting");
-            (status.state == state && status.problems.is_empty()).then_some(status)
+            (status.state() == state && status.problems.is_empty()).then_some(status)
         })
         .await
     }

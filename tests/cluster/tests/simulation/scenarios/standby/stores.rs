@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use timberline_client::{Failover, NewTopic, ProducerRecord, Reason, RoleState};
+use timberline_client::v1::{FailOverRequest, RoleState};
+use timberline_client::{NewTopic, ProducerRecord, Reason};
 use timberline_test_cluster::*;
 use tokio::time::sleep;
 
@@ -40,7 +41,12 @@ async fn a_switchover_works_with_a_lag_of_minutes() {
     }
     sleep(6 * MINUTE).await;
     primary.until_ready(RoleState::Primary).await;
-    let loss = standby.until_ready(RoleState::Standby).await.loss.unwrap();
+    let loss_ms = standby
+        .until_ready(RoleState::Standby)
+        .await
+        .loss_ms
+        .unwrap();
+    let loss = Duration::from_millis(loss_ms.unsigned_abs());
     assert!(loss > Duration::from_secs(10), "{loss:?}");
     write(primary, "b").await;
     primary.admin.switch_over(10 * MINUTE).await.unwrap();
@@ -66,10 +72,10 @@ async fn a_lost_object_is_reported_and_prevents_a_switchover_before_writes_stop(
     let cancellation = until("the switchover is cancelled", async || {
         let status = primary.admin.describe_role().await.unwrap();
         assert!(matches!(
-            status.state,
+            status.state(),
             RoleState::Preparing | RoleState::Primary
         ));
-        status.cancellation
+        Some(status.cancellation).filter(|text| !text.is_empty())
     });
     assert!(cancellation.await.contains("is incomplete: t/0"));
     let problems = standby.admin.describe_role().await.unwrap().problems;
@@ -97,8 +103,10 @@ async fn fail_over_without_segments(chooses: bool) {
     let verified = new.admin.describe_role().await.unwrap().verified_point;
     old.crash().await;
     assert!(old.lose_segments() > 0);
-    let mut failover = Failover::default();
-    failover.number = Some(verified.unwrap().number);
+    let failover = FailOverRequest {
+        number: Some(verified.unwrap().number),
+        ..Default::default()
+    };
     assert_eq!(
         reason(new.admin.fail_over(failover).await),
         Some(Reason::NoRestorePoint)
@@ -153,7 +161,11 @@ async fn a_failover_returns_to_the_handover_if_no_later_point_has_arrived() {
     second.lag_ms.set(None);
     second.lose_objects("point");
     write(&second, "lost").await;
-    let plan = first.admin.fail_over(Failover::default()).await.unwrap();
+    let plan = first
+        .admin
+        .fail_over(FailOverRequest::default())
+        .await
+        .unwrap();
     assert!(plan.notes.concat().contains("own point"), "{plan:?}");
     write(&first, "later").await;
     kept.push("later".to_owned());

@@ -62,7 +62,7 @@ async fn while_the_store_fails_nothing_is_lost_and_local_records_are_served() {
     })
     .await;
     let (start, status) = tiered
-        .until_status("the error", |_, status| status.error.is_some())
+        .until_status("the error", |_, status| !status.error.is_empty())
         .await;
     assert_eq!(
         (start, status.local_start_offset, status.uploaded_offset),
@@ -116,12 +116,7 @@ async fn an_empty_mount_point_is_not_mistaken_for_lost_records() {
     tiered.write(0, 11..21).await;
     let error = tiered.fetch(7).await.err();
     assert!(error.is_none_or(|error| error.reason == Some(Reason::TierUnavailable)));
-    let is_reported = |_, status: &TierStatus| {
-        status
-            .error
-            .as_ref()
-            .is_some_and(|text| text.contains("tier.url"))
-    };
+    let is_reported = |_, status: &TierStatus| status.error.contains("tier.url");
     tiered.until_status("the upload fails", is_reported).await;
     assert_eq!(tiered.objects(".seg"), Vec::<PathBuf>::new());
     tiered.restore_store();
@@ -305,7 +300,7 @@ async fn a_queue_delivers_local_records_while_the_store_fails() {
     let local = queues::next(&worker).await;
     assert_eq!(local.offset, 10);
     local.accept().await.unwrap();
-    queues::progress(&tiered.admin, |queue| queue.problem.is_some()).await;
+    queues::progress(&tiered.admin, |queue| !queue.problem.is_empty()).await;
     tiered.restore_store();
     assert_eq!(queues::next(&worker).await.offset, 0);
 }

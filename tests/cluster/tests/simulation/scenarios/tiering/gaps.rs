@@ -85,7 +85,7 @@ async fn skipping_lost_records_keeps_all_others() {
 async fn a_gap_waits_for_its_feature_level() {
     let mut tiered = Tiered::start(1, |config| config.cluster.bootstrap_level = 8).await;
     tiered.lose_last_upload().await;
-    let is_blocked = |_, status: &TierStatus| status.error.is_some();
+    let is_blocked = |_, status: &TierStatus| !status.error.is_empty();
     tiered.until_status("the rebuild fails", is_blocked).await;
     assert_eq!(tiered.verify(false).await, [(0, 25)]);
     let error = tiered.admin.skip_lost_records("t", 0, 0..25).await;

@@ -53,7 +53,7 @@ impl Tiered {
     async fn failed_checks(&self) -> Vec<(i32, String)> {
         let mut failed = Vec::new();
         for broker in self.admin.verify_store().await.unwrap().brokers {
-            let checks = broker.checks.into_iter().filter(|at| at.error.is_some());
+            let checks = broker.checks.into_iter().filter(|at| !at.error.is_empty());
             failed.extend(checks.map(|check| (broker.broker_id, check.name)));
         }
         failed
@@ -83,7 +83,7 @@ async fn an_empty_mount_point_receives_nothing_after_a_restart() {
             tiered.admin.set_feature_level(9).await.unwrap();
         }
         tiered.until_warned(1, "is not this cluster's store").await;
-        let has_failed = |_, status: &TierStatus| status.error.is_some();
+        let has_failed = |_, status: &TierStatus| !status.error.is_empty();
         let (_, status) = tiered.until_status("the error", has_failed).await;
         assert_eq!(status.local_start_offset, 0);
         assert_eq!(tiered.failed_checks().await, [(1, "identity".to_owned())]);
@@ -92,15 +92,7 @@ async fn an_empty_mount_point_receives_nothing_after_a_restart() {
         tiered.point_at(1, "store").await;
         tiered.evicted(20).await;
         tiered.check(0..21).await;
-        assert!(
-            tiered
-                .admin
-                .verify_store()
-                .await
-                .unwrap()
-                .store_id
-                .is_some()
-        );
+        assert!(tiered.admin.verify_store().await.unwrap().store_id.len() > 1);
     }
 }
 

@@ -11,7 +11,8 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use timberline_broker::config::{BrokerConfig, Span};
-use timberline_client::{Admin, Client, ClientOptions, ConfigChange, NewTopic, Reason, TierStatus};
+use timberline_client::v1::TierStatus;
+use timberline_client::{Admin, Client, ClientOptions, ConfigChange, NewTopic, Reason};
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 use timberline_test_cluster::*;
