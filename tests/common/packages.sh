@@ -43,3 +43,9 @@ need_conda() {
     output=$(micromamba create -q -y -p "$1" -c conda-forge "${@:2}" 2>&1) || missing "cannot install ${*:2}: $(tail -n 1 <<<"$output")"
     echo "${*:2}" >"$1/installed"
 }
+
+# Exports TIMBERLINE, by default the debug build, and lets Python programs import tests.common.
+need_timberline() {
+    export TIMBERLINE=${TIMBERLINE:-$TARGET/debug/timberline} PYTHONPATH=$PWD
+    [ -x "$TIMBERLINE" ] || { echo "there is no $TIMBERLINE; cargo build --bin timberline" >&2; exit 1; }
+}

@@ -1,4 +1,4 @@
-"""The layouts of docs/operating/region-stores.md. Each has two services, and a cluster can only read the other cluster's objects.
+"""The layouts of docs/operating/regions.md. Each has two services, and a cluster can only read the other cluster's objects.
 
 Only S3's replication has a delay here. Azurite's secondary endpoint serves the primary's data, and fake-gcs-server has no regions. Both
 lose their data when they are killed, so they outlive the lost cluster. `unreplicated_points` is a model of a dual-region bucket
