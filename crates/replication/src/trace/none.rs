@@ -12,7 +12,7 @@ pub struct Arrived;
 
 /// A batch's trace.
 #[derive(Default)]
-pub(crate) struct BatchTrace(());
+pub struct BatchTrace(());
 
 impl Tracing {
     pub fn new(_: &BrokerConfig) -> Tracing {
