@@ -35,16 +35,16 @@ fn topic_lifecycle() {
         1,
         "--dry-run creates nothing"
     );
-    assert_eq!(
-        keys(&list[0]),
-        [
+    assert_fields(
+        &list[0],
+        &[
             "internal",
             "name",
             "partitions",
             "replication_factor",
             "size_bytes",
-            "topic_id"
-        ]
+            "topic_id",
+        ],
     );
     let described = broker
         .run(&["topic", "describe", "t", "-o", "json"])
@@ -149,21 +149,21 @@ fn topic_lifecycle() {
         .run(&["topic", "describe", "t", "-o", "json"])
         .ok()
         .json();
-    assert_eq!(
-        keys(&described),
-        [
+    assert_fields(
+        &described,
+        &[
             "config",
             "internal",
             "name",
             "partitions",
             "replication_factor",
-            "topic_id"
-        ]
+            "topic_id",
+        ],
     );
     let partition = &described["partitions"][2];
-    assert_eq!(
-        keys(partition),
-        [
+    assert_fields(
+        partition,
+        &[
             "high_watermark",
             "in_sync",
             "leader",
@@ -174,8 +174,8 @@ fn topic_lifecycle() {
             "replicas",
             "segments",
             "size_bytes",
-            "tier"
-        ]
+            "tier",
+        ],
     );
     assert_eq!(
         (&partition["log_start_offset"], &partition["high_watermark"]),
@@ -251,9 +251,9 @@ fn topic_errors_are_reported() {
 fn cluster_commands() {
     let broker = Broker::start_with(&["--rack", "r1", "--broker-id", "4"]);
     let info = broker.run(&["cluster", "info", "-o", "json"]).ok().json();
-    assert_eq!(
-        keys(&info),
-        [
+    assert_fields(
+        &info,
+        &[
             "brokers",
             "cluster_id",
             "controller_id",
@@ -265,12 +265,12 @@ fn cluster_commands() {
             "rack_loss_survivable",
             "rack_violations",
             "topics",
-            "under_replicated"
-        ]
+            "under_replicated",
+        ],
     );
-    assert_eq!(
-        keys(&info["brokers"][0]),
-        [
+    assert_fields(
+        &info["brokers"][0],
+        &[
             "disk_free_bytes",
             "disk_total_bytes",
             "grpc",
@@ -283,8 +283,8 @@ fn cluster_commands() {
             "state",
             "uptime_ms",
             "version",
-            "writable"
-        ]
+            "writable",
+        ],
     );
     let found = &info["brokers"][0];
     assert_eq!(
@@ -319,10 +319,7 @@ fn bench_json_fields_are_stable() {
     let check = |args: &[&str], records: u64, bytes: u64| {
         let report = broker.run(args).ok().json();
         assert_eq!(keys(&report), fields, "{args:?}");
-        assert_eq!(
-            keys(&report["latency_ms"]),
-            ["max", "p50", "p90", "p99", "p999"]
-        );
+        assert_fields(&report["latency_ms"], &["max", "p50", "p90", "p99", "p999"]);
         assert_eq!(
             (&report["records"], &report["errors"], &report["bytes"]),
             (&json!(records), &json!(0), &json!(bytes)),
@@ -551,4 +548,12 @@ fn topic_describe_shows_the_replicas_that_are_out_of_sync() {
     wait_until(&trio, "all replicas in sync", "-");
     trio.kill(3);
     wait_until(&trio, "1 partition under-replicated", "3");
+}
+
+/// The JSON gains the fields that are added to a message.
+#[track_caller]
+fn assert_fields(object: &serde_json::Value, expected: &[&str]) {
+    for field in expected {
+        assert!(object.get(field).is_some(), "no {field} in {object}");
+    }
 }

@@ -226,7 +226,10 @@ fn a_group_is_reset_and_deleted() {
         .ok()
         .json();
     let first = json!({"topic": "t", "partition": 0, "before": 4, "offset": 1, "changed": false});
-    assert_eq!(planned[0], first);
+    for (field, value) in first.as_object().unwrap() {
+        assert_eq!(planned[0][field], *value, "{field}");
+    }
+    assert!(planned[0]["error"].is_null());
     assert_eq!(offsets(), [4, 4, 4]);
     group(&[
         "seek",

@@ -103,7 +103,7 @@ async fn fail_over_without_segments(chooses: bool) {
     let verified = new.admin.describe_role().await.unwrap().verified_point;
     old.crash().await;
     assert!(old.lose_segments() > 0);
-    let failover = FailOverRequest {
+    let mut failover = FailOverRequest {
         number: Some(verified.unwrap().number),
         ..Default::default()
     };
