@@ -19,6 +19,8 @@ use uuid::Uuid;
 
 use super::{batches, blocking, frames, partition_of, proves_loss, still_damaged};
 
+/// Marks the error for a peer's entries that do not fit into a gap.
+const DIVERGED: &str = "diverged";
 /// Interval between durability checks.
 const DURABILITY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -61,6 +63,11 @@ pub(super) async fn repair_log(
             let why = "its peers have trimmed or compacted the damaged range";
             bytes += start_over(replicas, log, others, why, error).await?;
         }
+        // Without its journal, a log can have frames that were overwritten before. No entries fit between those.
+        (_, Err(error)) if error.metadata.contains_key(DIVERGED) && log.unverified().is_some() => {
+            let why = "the entries around its damage belong to another history";
+            bytes += start_over(replicas, log, others, why, error).await?;
+        }
         // The peers' compacted segments extend past the compaction decision. The local segment can
         // be replaced once an entry follows it.
         (Ok(_), Err(error))
@@ -82,9 +89,17 @@ pub(super) async fn repair_log(
         }
         (Err(error), _) | (_, Err(error)) => return Err(error),
     }
-    if !is_verified(log).await? {
-        return Err(still_damaged("the log cannot be verified"));
+    if is_verified(log).await? {
+        return Ok(bytes);
     }
+    let unverified = || still_damaged("the log cannot be verified");
+    // A further attempt can fill a gap that the verification has found.
+    if bytes > 0 || replicas.damage.repair_failure(log.spec().replica).is_none() {
+        return Err(unverified());
+    }
+    let why = "its segments are intact, but do not continue each other";
+    bytes += start_over(replicas, log, others, why, unverified()).await?;
+    is_verified(log).await?.ok_or_else(unverified)?;
     Ok(bytes)
 }
 
@@ -201,9 +216,12 @@ async fn fill_from(
             let repaired = move || {
                 Ok(repair_gap(&log, &mut part, &frames, fetched.commit_index).map(|_| part))
             };
-            *gap = blocking(repaired)
-                .await?
-                .map_err(|error| api_errors::from_storage(&error))?;
+            *gap = blocking(repaired).await?.map_err(|error| match error {
+                StorageError::Diverged { .. } => {
+                    api_errors::from_storage(&error).with(DIVERGED, true)
+                }
+                _ => api_errors::from_storage(&error),
+            })?;
         } else if waiting_bytes > UNVERIFIED_BYTES_MAX {
             return Err(still_damaged(
                 "too many of the missing entries are uncommitted",

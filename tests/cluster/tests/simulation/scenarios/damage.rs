@@ -9,6 +9,8 @@ use timberline_proto::v1::*;
 use timberline_storage::disk::FaultDisk;
 use timberline_test_cluster::*;
 
+use super::unclean_recovery::{read, write};
+
 const RECORDS: usize = 40;
 
 fn value(n: usize) -> String {
@@ -417,4 +419,38 @@ async fn a_move_waits_for_damage_on_all_replicas_until_it_is_trimmed() {
         Vec::from_iter(read.map(|record| record.value.unwrap())),
         Vec::from_iter((11..RECORDS).map(value))
     );
+}
+
+/// No entries of its peers fit between the frames that surround the damage.
+#[apply(scenario!)]
+async fn damage_among_entries_that_were_never_committed_is_repaired() {
+    let mut cluster = Cluster::start(3).await;
+    let topic = cluster.topic("t", 1, 3).await;
+    let hit = cluster.preferred_leader("t", 0).await;
+    let mut written = write(&cluster, "t", 0..1).await;
+    cluster.in_sync("t", 3).await;
+    for other in [hit % 3 + 1, (hit + 1) % 3 + 1] {
+        cluster.at_mut(other).crash(false).await;
+    }
+    for n in 0..RECORDS {
+        tokio::spawn(put(
+            cluster.at(hit).channel(),
+            once("t", 0, &value(n), None),
+        ));
+    }
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    cluster.at_mut(hit).crash(false).await;
+    let disk = &cluster.at(hit).disk;
+    let file = segments(disk, &topic, 0).pop().unwrap();
+    assert!(disk.raw(&file).unwrap()[16_384..20_480].contains(&b'x'));
+    disk.overwrite_outside(&file, 8192, &[0; 4096]).unwrap();
+    disk.delete_outside(Path::new("/data/journal")).unwrap();
+
+    cluster.start_all_but(hit).await;
+    written.extend(write(&cluster, "t", 1..RECORDS).await);
+    cluster.start_all().await;
+    await_repaired(cluster.at(hit)).await;
+    cluster.in_sync("t", 3).await;
+    transfer(&cluster, "t", hit).await;
+    assert_eq!(read(&cluster, "t").await, written);
 }

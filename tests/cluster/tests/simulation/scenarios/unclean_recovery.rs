@@ -33,7 +33,11 @@ async fn recover(
 }
 
 /// Writes records and returns their values once they are acknowledged.
-async fn write(cluster: &Cluster, topic: &str, values: std::ops::Range<usize>) -> Vec<String> {
+pub(super) async fn write(
+    cluster: &Cluster,
+    topic: &str,
+    values: std::ops::Range<usize>,
+) -> Vec<String> {
     let mut written = Vec::new();
     for n in values {
         let value = format!("{topic}-{n}");
@@ -48,7 +52,7 @@ async fn write(cluster: &Cluster, topic: &str, values: std::ops::Range<usize>) -
     written
 }
 
-async fn read(cluster: &Cluster, topic: &str) -> Vec<String> {
+pub(super) async fn read(cluster: &Cluster, topic: &str) -> Vec<String> {
     let read = cluster.read(topic, 0).await.into_iter();
     read.map(|(_, value)| value).collect()
 }
