@@ -37,7 +37,12 @@ fn add_fields(value: &Value, path: &str, fields: &mut BTreeSet<String>) {
 fn commands_keep_their_json_fields() {
     let store = tempfile::tempdir().unwrap();
     let url = format!("tier.url={}", store.path().display());
-    let settings = [url.as_str(), "backup.interval=1h", "backup.pause_max=1s"];
+    let settings = [
+        url.as_str(),
+        "listen.kafka=127.0.0.1:0",
+        "backup.interval=1h",
+        "backup.pause_max=1s",
+    ];
     let broker = Broker::start_with(&settings.map(|setting| ["--set", setting]).concat());
     wait_for("the first point", || {
         let listed = broker.run(&["backup", "list", "-o", "json"]);
