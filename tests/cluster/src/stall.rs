@@ -7,7 +7,7 @@ use std::sync::Arc;
 use timberline_runtime::sync::{Condvar, Mutex};
 use timberline_storage::disk::{DirEntry, DirLock, Disk, DiskFile, MappedFile, OpenMode};
 
-/// Blocks threads with a given name prefix at their next disk call.
+/// Blocks threads at their next disk call. They are named by prefixes, which `|` separates.
 #[derive(Debug, Default)]
 pub struct Gate {
     held: Mutex<Option<&'static str>>,
@@ -33,7 +33,8 @@ impl Gate {
     fn pass(&self) {
         let me = timberline_runtime::thread::current_name();
         let mut held = self.held.lock();
-        while held.is_some_and(|prefix| me.as_ref().is_some_and(|name| name.starts_with(prefix))) {
+        let is_me = |prefix| me.as_ref().is_some_and(|name| name.starts_with(prefix));
+        while held.is_some_and(|prefixes| prefixes.split('|').any(is_me)) {
             self.freed.wait(&mut held);
         }
     }

@@ -25,7 +25,10 @@ async fn probe_until(broker: &TestBroker, status: u16, text: &str) -> String {
         if found == status && body.contains(text) {
             return body;
         }
-        assert!(begun.elapsed() < DETECTION_TIMEOUT, "{found}: {body}");
+        assert!(
+            begun.elapsed() < DETECTION_TIMEOUT,
+            "{text}: {found}: {body}"
+        );
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
 }
@@ -88,7 +91,8 @@ async fn check_stalled_thread(thread: &'static str, name: &str) {
 #[ignore = "slow"]
 async fn a_stalled_loop_is_reported_until_it_resumes() {
     tokio::join!(
-        check_stalled_thread("shard-", "shard 0 has been stalled for "),
+        // An idle flusher appends in place of the shard's thread.
+        check_stalled_thread("shard-|flusher", "shard 0 has been stalled for "),
         check_stalled_thread("metadata", "the metadata thread has been stalled for "),
         check_stalled_thread("flusher", "the flusher has been stalled for "),
     );
