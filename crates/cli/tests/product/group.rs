@@ -194,6 +194,7 @@ fn members_share_partitions_and_take_over_from_departed_members() {
     let list = broker.run(&["group", "list", "-o", "json"]).ok().json();
     let expected = json!([{
         "group": "g", "state": "empty", "assignor": "sticky", "members": 0, "coordinator": 1,
+        "classic_kind": null,
     }]);
     assert_eq!(list, expected);
 }
